@@ -57,7 +57,7 @@ const DEFAULT_LOG: &str = "info,openraft=error";
 const SEED_WITH_LAYERS: u64 = 10;
 
 /// The fail points that the simulation is known to find.
-const PLANTED_BUGS: [&str; 35] = [
+const PLANTED_BUGS: [&str; 38] = [
     "acknowledge_before_sync",
     "vote_not_synced",
     "enable_leader_restore",
@@ -76,6 +76,9 @@ const PLANTED_BUGS: [&str; 35] = [
     "seed.no_sync_before_switch",
     "range_check_skipped",
     "index_hook_skipped",
+    "index.delete_not_logged",
+    "etcd.hub_splits_revision",
+    "sessions.stored_floor_ignored",
     "copies.unlisted_displaced",
     "copies.deleted_by_any_catalog",
     "refill.before_quorum_applies",
@@ -129,6 +132,9 @@ struct Arguments {
     /// --databases still adapt them.
     #[arg(long, value_enum, value_name = "KIND")]
     fault: Option<plan::Kind>,
+    /// Use this extra load, in place of those that the seed draws.
+    #[arg(long, value_enum, value_name = "NAME", conflicts_with_all = ["replicas", "databases", "backups"])]
+    load: Option<plan::Extra>,
     /// Add replicas and a stand-by site, which the operator switches to or promotes.
     #[arg(long, conflicts_with = "voters")]
     replicas: bool,
@@ -180,6 +186,9 @@ impl Arguments {
         }
         if let Some(kind) = self.fault {
             flags.push(format!("--fault={kind:?}"));
+        }
+        if let Some(extra) = self.load {
+            flags.push(format!("--load={extra:?}"));
         }
         if self.replicas {
             flags.push("--replicas".to_owned());
@@ -233,6 +242,7 @@ fn main() -> ExitCode {
         let given = plan::Given {
             voters: arguments.voters,
             fault: arguments.fault,
+            extra: arguments.load,
             has_replicas: arguments.replicas,
             has_databases: arguments.databases,
             has_schedule: arguments.backups,

@@ -101,6 +101,10 @@ async fn direct(seed: u64, given: Given, planted: String) {
     if rolls_back {
         plan = plan.with_rollback();
     }
+    plan.vary();
+    if !given.has_replicas && !given.has_databases && !given.has_schedule {
+        plan.add_extras(given.extra);
+    }
     trace::note(format_args!("{plan:?}"));
     Cluster::found(plan, planted).await;
     if given.has_replicas {

@@ -1,4 +1,5 @@
-//! The disk as a node's process sees it: a [`SimDisk`] whose syncs take time.
+//! The disk as a node's process sees it: a [`SimDisk`] whose syncs take time, and in some runs
+//! its reads of pages too.
 //!
 //! A power cut at a random time seldom meets a rare write. A [`Trap`] therefore counts the calls on
 //! one kind of file, and cuts the power at one of them, or shortly after it. A torn write does most
@@ -27,6 +28,9 @@ use crate::{kernel, trace};
 const HANG_POLL: Duration = Duration::from_millis(50);
 /// A leader without a successor waits this many of the longest election timeouts for a hung sync.
 const STOP_AFTER: u32 = 10;
+/// This share of the reads that take time takes so many times as long.
+const SLOW_READS: f64 = 0.02;
+const SLOW_READ_FACTOR: u32 = 50;
 
 #[derive(Clone, Debug, Default)]
 pub struct DiskFaults {
@@ -377,6 +381,36 @@ impl NodeFile {
 impl FileInFront for NodeFile {
     fn behind(&self) -> &dyn DiskFile {
         &*self.file
+    }
+
+    /// The time passes before the bytes are taken or after it, so a checkpoint can overtake either end.
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
+        let usual = cluster().plan.read_time;
+        if usual.is_zero() || !self.file.path().ends_with("data") {
+            return self.file.read_at(buffer, offset);
+        }
+        let time = if rand::random_bool(SLOW_READS) {
+            usual * SLOW_READ_FACTOR
+        } else {
+            usual
+        };
+        if rand::random() {
+            std::thread::sleep(time);
+            return self.file.read_at(buffer, offset);
+        }
+        let read = self.file.read_at(buffer, offset);
+        std::thread::sleep(time);
+        read
+    }
+
+    fn read_without_waiting(&self, buffer: &mut [u8], offset: u64) -> bool {
+        let share = cluster().plan.cached_reads;
+        let is_cached = share > 0.0 && rand::random_bool(share);
+        is_cached
+            && self
+                .file
+                .read_at(buffer, offset)
+                .is_ok_and(|bytes| bytes == buffer.len())
     }
 
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {

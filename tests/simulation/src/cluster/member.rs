@@ -72,6 +72,7 @@ pub struct State {
     /// Requests to the probe.
     pub is_asked_to_stop: bool,
     pub is_asked_for_backup: bool,
+    pub is_asked_to_verify: bool,
     /// Whether the probe has told the running process to stop.
     pub(super) is_stopping: bool,
     /// When the last process ended that was told to stop.
@@ -140,6 +141,7 @@ impl Member {
             scrubs_fast: plan.damages_files() && !plan.has_databases,
             is_asked_to_stop: false,
             is_asked_for_backup: false,
+            is_asked_to_verify: false,
             is_stopping: false,
             stopped_at: Duration::ZERO,
             view: None,
@@ -313,6 +315,8 @@ impl Member {
         let mut config = flags::resolve(&declared, &self.flags(), flags::Variables::Ignore)?;
         let sizes = cluster().plan.sizes;
         config.overrides.adjust_engine = Some(Arc::new(move |options| sizes.apply(options)));
+        let limits = &cluster().plan.lowered;
+        config.overrides.adjust_consensus = Some(Arc::new(|options| limits.apply(options)));
         config.overrides.disk = Some(Arc::new(NodeDisk::of(self)));
         config.overrides.backup_disk = Some(Arc::new(Mount(self.machine)));
         config.overrides.on_step = Some(Arc::new(move |step| self.after_step(step)));
@@ -343,13 +347,15 @@ impl Member {
         };
         let flags = format!(
             "--dir={} --name={} --listen={} {entry} --etcd --workers={} --election-timeout-ms={} \
-             --scrub-pass-s={scrub_pass_s} --memory-mib=512 --reserve-mib=2 --space-low-mib=1 \
-             --space-high-mib=2 --database-idle-s=1 {deltas} {for_routes} {}",
+             --scrub-pass-s={scrub_pass_s} --memory-mib={} --reserve-mib=2 --space-low-mib=1 \
+             --space-high-mib=2 --database-idle-s=1 --etcd-progress-ms={} {deltas} {for_routes} {}",
             directory().display(),
             self.name,
             self.address(),
             plan.workers,
             plan.election_timeout_ms,
+            plan.memory_mib,
+            plan.progress_ms,
             plan.flags,
         );
         let mut flags: Vec<_> = flags.split_whitespace().map(OsString::from).collect();

@@ -131,6 +131,9 @@ impl Cluster {
             has_backup: AtomicBool::new(false),
             is_ending: AtomicBool::new(false),
         });
+        calamus_engine::limits::tune_with(|name, usual| {
+            self::cluster().plan.lowered.get(name, usual)
+        });
         cluster.machines[0].state().is_founder = true;
         for member in &cluster.machines[..plan.voters] {
             member.state().serves = true;

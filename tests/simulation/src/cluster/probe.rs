@@ -16,7 +16,7 @@ use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Running, Verified};
 use calamus_proto::era_of;
 use calamus_proto::v1::{self, NodeStatus};
-use calamus_replication::layer::Layers;
+use calamus_replication::layer::{LayerError, Layers};
 use calamus_replication::{Leadership, Node};
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -144,10 +144,17 @@ async fn report_state(member: &'static Member, database: Arc<Database>) -> ! {
             roles::report(member, node);
         }
 
+        let is_asked_to_verify = std::mem::take(&mut member.state().is_asked_to_verify);
+        let had_rot = member.state().had_rot;
+        if is_asked_to_verify && !had_rot {
+            // Among faults, the engine may have failed, or may end the snapshot.
+            let _ = verify_layers(member, node.engine());
+        }
         let is_asked_to_stop = std::mem::take(&mut member.state().is_asked_to_stop);
         if is_asked_to_stop {
             if cluster().is_ending.load(Ordering::Relaxed) {
-                verify_layers(member, node.engine());
+                let verified = verify_layers(member, node.engine());
+                verified.unwrap_or_else(|error| trace::fail(format!("{}: {error}", member.name)));
             }
             member.state().is_stopping = true;
             database.config.overrides.stop.notify_one();
@@ -157,13 +164,11 @@ async fn report_state(member: &'static Member, database: Arc<Database>) -> ! {
 }
 
 /// Compares what the layers have derived with its source, as `calamus check` does.
-fn verify_layers(member: &Member, engine: &Engine) {
+fn verify_layers(member: &Member, engine: &Engine) -> Result<(), LayerError> {
     let name = &member.name;
     let state = engine.read();
     for feature in calamus_server::features().create() {
-        let results = feature.verify(&state);
-        let results = results.unwrap_or_else(|error| trace::fail(format!("{name}: {error}")));
-        for Verified { what, faults } in results {
+        for Verified { what, faults } in feature.verify(&state)? {
             require!(
                 faults.is_empty(),
                 "{what} fails its check on {name}: {faults:?}"
@@ -171,6 +176,7 @@ fn verify_layers(member: &Member, engine: &Engine) {
             trace::count("checks of what a layer has derived", 1);
         }
     }
+    Ok(())
 }
 
 /// Reports the applied entries from `first` on. Returns the first one for the next time.

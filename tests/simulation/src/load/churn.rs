@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use calamus_client::{Client, ReadError, Tree, TxnError};
+use calamus_client::{Client, ReadError, Transaction, Tree, TxnError};
 use futures::future::join_all;
 use tokio::time::sleep;
 
 use super::{insist, is_ending};
 use crate::cluster::cluster;
 use crate::plan::time_between;
-use crate::trace::require;
+use crate::trace::{self, require};
 
 const TREE: &str = "churn";
 const KEYS: u8 = 24;
@@ -46,6 +46,32 @@ pub async fn run(client: Client) {
             "the key {key} of {TREE} has {:?} bytes, which are not those of its last write",
             found.map(|value| value.len())
         );
+    }
+}
+
+/// Reads some values twice from one snapshot, with a pause in which the writers may need its memory.
+/// The second read must give the same values, or fail.
+pub async fn read_slowly(client: Client) {
+    while !is_ending() {
+        let read_twice = |transaction: Transaction| async move {
+            let first = rand::random_range(0..KEYS);
+            let scan = || transaction.scan(TREE, [first]..[first + 3]);
+            let before = scan().await?;
+            if !is_ending() {
+                sleep(time_between(500.0, 4000.0)).await;
+            }
+            let after = scan().await;
+            let after = after.inspect_err(|_| trace::count("slow snapshots that ended", 1))?;
+            require!(
+                before == after,
+                "the values of {TREE} have changed within a snapshot"
+            );
+            trace::count("slow snapshots that lasted", 1);
+            Ok::<(), TxnError>(())
+        };
+        // Among faults, it may fail.
+        let _ = client.run(read_twice).await;
+        sleep(time_between(200.0, 2000.0)).await;
     }
 }
 

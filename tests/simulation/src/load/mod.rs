@@ -4,22 +4,30 @@
 //! | --- | --- |
 //! | here, with the drills' load | histories are linearizable, and a session's write runs once |
 //! | here, with the drills' runs | transactions that retry are serializable, and commit once |
-//! | `churn` | a large value is that of its last write |
+//! | `churn` | a large value is that of its last write, and does not change within a snapshot |
 //! | `watch` | a watch delivers every change, once and in order |
 //! | `leases` | a lease ends, but never early |
 //! | `expiry` | a key expires, but never early, and not after it was overwritten |
 //! | `replicas` | no read is older than it claims, and a promotion loses no write without a trace |
-//! | `etcd` | revisions count the writes in their real order, for reads and watches alike |
+//! | `etcd` | revisions count the writes in their real order, and one history explains all reads and watches |
+//! | `late_copies` | no copy of a session's request runs after its outcome is final |
+//! | `holders` | no change of leader ends a lease or a session early |
+//! | `resumes` | a watch can begin after any transaction of a frame |
 //! | `layers` | indexes agree with their tree; counters and series have what was acknowledged |
 //!
-//! Without `layers`, they make about 60 calls a second.
+//! Without `layers` and the [`Extra`] loads, they make about 60 calls a second. `nodes` has the calls to
+//! single nodes.
 
 mod churn;
 mod etcd;
 mod expiry;
-mod layers;
+pub mod holders;
+pub mod late_copies;
+pub mod layers;
 mod leases;
+mod nodes;
 pub mod replicas;
+mod resumes;
 mod watch;
 
 use std::fmt::Display;
@@ -36,12 +44,15 @@ use tokio::time::{Instant, sleep};
 
 pub use self::churn::churn;
 use crate::cluster::cluster;
+use crate::plan::Extra;
 use crate::trace::{self, require};
 
 /// How long a check may wait for a healthy cluster.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// The pause after each pair of transactions that retry.
 const RUNS_PAUSE: Duration = Duration::from_secs(1);
+/// The longest pause between two builds of an index.
+const BUILDS_PAUSE_MS: f64 = 4000.0;
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 fn is_ending() -> bool {
@@ -80,6 +91,7 @@ impl Loads {
         if cluster().plan.uses_layers {
             layers::begin(&client, &mut others);
         }
+        begin_extras(&client, &mut others);
         others.spawn(churn::run(client.clone()));
         others.spawn(leases::run(client.clone()));
         others.spawn(expiry::run(client.clone()));
@@ -106,6 +118,22 @@ impl Loads {
         let lists = read_lists(client).await;
         let violations = calamus_drill::scenario::violations(histories, &lists).await;
         require!(violations.is_empty(), "{}", violations.join("\n"));
+    }
+}
+
+fn begin_extras(client: &Client, tasks: &mut JoinSet<()>) {
+    for extra in &cluster().plan.extras {
+        trace::count(&format!("runs with the load {extra:?}"), 1);
+        let client = client.clone();
+        match extra {
+            // It changes the load that all runs have.
+            Extra::History => continue,
+            Extra::Builds => tasks.spawn(layers::builds::run(client, BUILDS_PAUSE_MS)),
+            Extra::LateCopies => tasks.spawn(late_copies::run(client)),
+            Extra::Holders => tasks.spawn(holders::run()),
+            Extra::Resumes => tasks.spawn(resumes::run(client)),
+            Extra::SlowReaders => tasks.spawn(churn::read_slowly(client)),
+        };
     }
 }
 

@@ -9,6 +9,7 @@ mod failover;
 mod health;
 mod heirs;
 mod hung_copies;
+mod inheritance;
 mod last_copy;
 mod leases;
 mod progress;

@@ -3,9 +3,11 @@
 //! | file | promise |
 //! | --- | --- |
 //! | `documents` | a secondary or a text index finds what a scan of its tree finds |
+//! | `builds` | an index equals its tree, whatever was written during its build |
 //! | `counters` | each add and reset counts once, and a repeated merge changes nothing |
 //! | `series` | exactly the acknowledged samples are there, with their rollups |
 
+pub mod builds;
 mod counters;
 mod documents;
 mod series;

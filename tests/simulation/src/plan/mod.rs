@@ -3,11 +3,15 @@
 //! Each run has only some kinds of fault, so that each of those is frequent, and none always hides
 //! another (Groce and others, "Swarm Testing", ISSTA 2012).
 
+mod limits;
+
 use std::time::Duration;
 
 use calamus_engine::EngineOptions;
 use clap::ValueEnum;
 use rand::seq::IndexedRandom;
+
+pub use self::limits::Lowered;
 
 const KIB: u64 = 1 << 10;
 
@@ -27,7 +31,15 @@ pub struct Plan {
     pub queues_writes: bool,
     /// The share of queued writes that are short, cancelled or refused.
     pub short_writes: f64,
+    /// The share of reads of pages that the kernel's cache serves without a wait.
+    pub cached_reads: f64,
+    /// About how long each other read of a page takes.
+    pub read_time: Duration,
     pub sizes: Sizes,
+    pub lowered: Lowered,
+    pub memory_mib: u32,
+    /// The interval of progress notifications in etcd's API.
+    pub progress_ms: u32,
     /// Further flags of all nodes.
     pub flags: &'static str,
     /// The largest value of the load.
@@ -47,6 +59,7 @@ pub struct Plan {
     pub schedule: Option<&'static str>,
     /// Whether clients use indexes, text, counters and series.
     pub uses_layers: bool,
+    pub extras: Vec<Extra>,
 }
 
 /// The parts of a plan that are not drawn.
@@ -54,6 +67,7 @@ pub struct Plan {
 pub struct Given {
     pub voters: Option<u8>,
     pub fault: Option<Kind>,
+    pub extra: Option<Extra>,
     pub has_replicas: bool,
     pub has_databases: bool,
     pub has_schedule: bool,
@@ -97,6 +111,35 @@ impl Kind {
     }
 }
 
+/// A load that only some plain runs have, because it takes much processor time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[value(rename_all = "verbatim")]
+pub enum Extra {
+    /// Large revisions, compactions, old reads and lagging watchers in etcd's API.
+    History,
+    /// Writes during the builds of indexes.
+    Builds,
+    /// Late copies of a session's requests.
+    LateCopies,
+    /// Leases and sessions that are renewed late.
+    Holders,
+    /// Watches that begin within a frame.
+    Resumes,
+    /// Snapshots that stay open until they expire.
+    SlowReaders,
+}
+
+impl Extra {
+    /// The share of runs that have it.
+    fn share(self) -> f64 {
+        match self {
+            Extra::History => 0.4,
+            Extra::Builds => 0.15,
+            Extra::LateCopies | Extra::Holders | Extra::Resumes | Extra::SlowReaders => 0.2,
+        }
+    }
+}
+
 /// The engine's sizes, in bytes. They are tiny, so that checkpoints, purges and seedings are
 /// frequent.
 #[derive(Clone, Copy, Debug)]
@@ -107,6 +150,9 @@ pub struct Sizes {
     frame_cache: usize,
     page_versions: usize,
     page_cache: usize,
+    /// The most that the journal writes at once.
+    group: usize,
+    split_percent: u8,
 }
 
 /// One of the values, each with the same chance.
@@ -160,6 +206,8 @@ impl Plan {
             sector_bytes: one_of(&[512, 4096]),
             queues_writes,
             short_writes: one_of(&[0.0, 0.01, 0.1]),
+            cached_reads: 0.0,
+            read_time: Duration::ZERO,
             sizes: Sizes {
                 segment: one_of(&[64, 128, 512]) * KIB,
                 checkpoint: one_of(&[16, 64, 256, 1024]) * KIB,
@@ -167,7 +215,12 @@ impl Plan {
                 frame_cache: one_of(&[16 << 10, 1 << 20]),
                 page_versions: one_of(&[2 << 20, 16 << 20]),
                 page_cache: one_of(&[64 << 10, 512 << 10, 24 << 20]),
+                group: 8 << 20,
+                split_percent: 50,
             },
+            lowered: Lowered::default(),
+            memory_mib: 512,
+            progress_ms: 5000,
             flags: "",
             value_bytes: one_of(&[1_000, 10_000, 30_000]),
             faults,
@@ -188,7 +241,47 @@ impl Plan {
             has_databases: false,
             schedule: None,
             uses_layers: false,
+            extras: Vec::new(),
         }
+    }
+
+    /// Draws the kinds of read, and lowers some limits. A scenario has none of this unless it asks.
+    pub fn vary(&mut self) {
+        self.cached_reads = one_of(&[0.0, 0.5, 0.95, 1.0]);
+        self.read_time = one_of(&[Duration::ZERO, time_between(0.02, 0.5)]);
+        self.sizes.group = one_of(&[4 << 10, 8 << 20]);
+        self.sizes.split_percent = one_of(&[10, 50, 50, 90]);
+        self.lowered = Lowered::draw();
+    }
+
+    /// Draws what only a plain run has. `only` replaces the extra loads that the seed draws.
+    pub fn add_extras(&mut self, only: Option<Extra>) {
+        self.memory_mib = one_of(&[64, 128, 512, 512]);
+        self.extras = Extra::value_variants().to_vec();
+        self.extras.retain(|extra| rand::random_bool(extra.share()));
+        if let Some(extra) = only {
+            self.extras = vec![extra];
+        }
+        if self.has(Extra::History) {
+            self.progress_ms = one_of(&[150, 700]);
+            // Each part of a delete must fit a record, and a record must fit a segment.
+            self.sizes.segment = self.sizes.segment.max(256 * KIB);
+            self.lowered.lower("etcd.delete_bytes", 32 << 10);
+        }
+        if self.has(Extra::Builds) {
+            self.lowered.lower("index.step_documents", 8);
+            self.lowered.lower("index.step_entries", 8);
+        }
+        if self.has(Extra::LateCopies) {
+            self.lowered.lower("sessions.drop_every", 4);
+        }
+        if self.has(Extra::SlowReaders) {
+            self.sizes.page_versions = one_of(&[256 << 10, 512 << 10]);
+        }
+    }
+
+    pub fn has(&self, extra: Extra) -> bool {
+        self.extras.contains(&extra)
     }
 
     pub fn damages_files(&self) -> bool {
@@ -302,6 +395,8 @@ impl Sizes {
         options.journal.segment_bytes = self.segment;
         options.journal.first_segment_bytes = 64 * KIB;
         options.journal.cache_bytes = self.frame_cache;
+        options.journal.max_group_bytes = self.group;
+        options.split_percent = self.split_percent;
         options.checkpoint_journal_bytes = self.checkpoint;
         options.retention_bytes = self.retention;
         options.version_bytes_limit = self.page_versions;
