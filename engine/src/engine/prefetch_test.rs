@@ -14,7 +14,7 @@ use crate::misses::from_memory;
 use crate::store::meta::NodeIdentity;
 use crate::tree::btree::TAIL_BYTES;
 use crate::tree::page::PAGE_BYTES;
-use crate::{Database, ReadTxn};
+use crate::{Database, ReadError, ReadTxn};
 
 const CHANGED_LEAVES: u32 = 16;
 /// Keys that are so far apart share no leaf.
@@ -179,6 +179,28 @@ fn a_tail_is_read_once_and_is_that_of_its_snapshot() {
     drop((old, newer));
     database.engine().checkpoint().unwrap();
     check(&database.read(), 3);
+}
+
+#[test]
+fn a_scan_copies_no_tail_once_its_reader_has_expired() {
+    let home = tempfile::tempdir().unwrap();
+    let lengths = [5000_usize, 6000];
+    let mut options = options();
+    // A checkpoint would drop the versions, and the scrub would open a second reader.
+    options.background = false;
+    let database = Database::open_with(Arc::new(RealDisk::new()), home.path(), options).unwrap();
+    store_lengths(&database, 1, &lengths);
+    let reader = database.read();
+    store_lengths(&database, 2, &lengths);
+    let cursor = reader.cursor("t").unwrap().unwrap();
+    let mut scan = cursor.into_scan(Bound::Unbounded, lengths.len());
+    assert!(scan.next().unwrap());
+
+    // The scan holds its leaf, and the values still have versions. So only the check of the expiry
+    // can stop it.
+    let store = database.engine().core.store();
+    assert_eq!(store.readers.expire_in_the_way(reader.txn_id()).len(), 1);
+    assert!(matches!(scan.value().tail(), Err(ReadError::Expired)));
 }
 
 #[test]
