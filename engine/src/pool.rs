@@ -320,7 +320,8 @@ impl Pool {
         let entry = state.tasks.get_mut(&id)?;
         entry.is_woken = false;
         let step = entry.step.clone();
-        state.running.insert(id, thread::current().id());
+        let other = state.running.insert(id, thread::current().id());
+        assert!(other.is_none(), "a task runs on one thread at a time");
         // A step that panics stops its own engine, and must stop no other.
         let run = || std::panic::catch_unwind(AssertUnwindSafe(&*step));
         let outcome = MutexGuard::unlocked(state, run);

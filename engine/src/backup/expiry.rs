@@ -104,6 +104,10 @@ impl Backups {
 
         let now_micros = self.clock.wall_micros();
         let due = count_due(&catalog.chains, keep, period, now_micros);
+        assert!(
+            due == 0 || due < catalog.chains.len(),
+            "the newest chain never expires"
+        );
         for (number, chain) in catalog.chains.iter().enumerate() {
             let full = chain.full().backup_id();
             if number >= due || report.being_read.is_some() {
@@ -176,6 +180,10 @@ impl Backups {
         report: &mut ExpireReport,
     ) -> Result<(), ChainError> {
         let mut locks = Vec::new();
+        assert!(
+            excess.iter().all(|extra| extra.number + 1 < chains.len()),
+            "a budget never removes a part of the newest chain"
+        );
         if !dry_run && let Some(last) = excess.last() {
             for chain in &chains[..=last.number] {
                 let full = chain.full().backup_id();
@@ -250,6 +258,7 @@ pub(super) fn start_times(chains: &[Chain], now_micros: u64) -> Vec<u64> {
         }
     }
     began.resize(chains.len(), now_micros);
+    assert!(began.is_sorted(), "the start times never decrease");
     began
 }
 

@@ -207,6 +207,11 @@ impl<'f> Follower<'f> {
         self.check_unchanged()?;
         let growing = self.growing.as_mut().expect("frames are buffered");
         growing.flush()?;
+        assert_eq!(
+            growing.saved,
+            self.tail.position(),
+            "a save covers every frame that was read"
+        );
         let manifest = Manifest {
             sealed: false,
             ..growing.manifest(self.as_of_micros)

@@ -485,6 +485,10 @@ impl Backups {
         catalog: &Catalog,
         manifest: &Manifest,
     ) -> Result<(), BackupError> {
+        assert!(
+            manifest.kind == BackupKind::Incremental && manifest.parent.is_some(),
+            "an increment names its parent"
+        );
         let newest_known = catalog.newest().map(Manifest::backup_id);
         let is_newer_manifest = |name: &str| {
             let id = BackupId::of_object(name)?;
@@ -658,8 +662,14 @@ impl<'w> BackupWriter<'w> {
             match chunk {
                 SeedChunk::Manifest(_) => {}
                 SeedChunk::Pages { first, bytes, .. } => {
+                    assert_eq!(
+                        self.tracker.next_index(),
+                        self.point.start.next_index(),
+                        "all pages of a backup precede its frames"
+                    );
                     let offset = page_bytes(first.0);
                     let length = bytes.len() as u64;
+                    assert!(offset >= counted_bytes, "the pages of a backup ascend");
                     meter.skip(offset - counted_bytes);
                     counted_bytes = offset + length;
                     self.point.pages += length / PAGE_BYTES as u64;
@@ -674,7 +684,14 @@ impl<'w> BackupWriter<'w> {
                     as_of_micros = now_micros;
                     self.flush_pages(source)?;
                 }
-                SeedChunk::Frames(frames) => self.push_frames(frames, meter)?,
+                SeedChunk::Frames(frames) => {
+                    // A chunk without frames is a keep-alive, and may come between pages.
+                    assert!(
+                        frames.is_empty() || self.pages.end().is_none(),
+                        "all pages are stored before the first frame"
+                    );
+                    self.push_frames(frames, meter)?;
+                }
                 SeedChunk::Done { .. } => self.flush()?,
             }
         }
@@ -702,6 +719,10 @@ impl<'w> BackupWriter<'w> {
                 "the journal is pinned from frame {from} on"
             );
             self.push_frames(frames, meter)?;
+            assert!(
+                self.tracker.next_index() <= until,
+                "an increment holds no frame from {until} on, which may be uncommitted"
+            );
             pin.advance(self.saved)?;
         }
         Ok(self.flush()?)
@@ -808,6 +829,10 @@ impl<'w> BackupWriter<'w> {
             bytes: part.bytes,
             hash: part.hash.digest128(),
         });
+        assert!(
+            self.frames.is_empty(),
+            "a complete part holds every frame that counts as saved"
+        );
         self.saved = self.tracker.next_index();
         Ok(())
     }

@@ -324,6 +324,7 @@ impl Committer {
             }
             group.settled.wait(&mut state);
         }
+        assert!(state.led.is_none(), "there is one leader at a time");
         state.leading = true;
         state.led = Some(group.clone());
         drop(state);

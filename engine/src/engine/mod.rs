@@ -164,6 +164,16 @@ impl MetaGuard<'_> {
     /// succeed: see [`SlotFile::write`].
     pub(crate) fn update(mut self, change: impl FnOnce(&mut NodeMeta)) -> Result<(), StorageError> {
         change(&mut self.value);
+        // Recovery refuses such a file, so it must never be written.
+        let NodeMeta {
+            checkpoint, target, ..
+        } = &self.value;
+        assert!(
+            checkpoint.log_end().next_index() <= target.log_end().next_index(),
+            "the checkpoint {:?} is after its target {:?}",
+            checkpoint.log_id,
+            target.log_id
+        );
         self.slots.write(&self.value.encode())?;
         *self.durable.lock() = self.value;
         Ok(())

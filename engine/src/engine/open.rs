@@ -606,6 +606,11 @@ fn recover_store(
         }
     };
 
+    assert!(
+        commit <= LogLength::after(journal.durable()),
+        "recovery applies only frames that are durable on this node"
+    );
+
     let path = Paths::data(&home);
     let data = match cache {
         Some(cache) => DataFile::with_cache(disk.open(&path, OpenMode::Write)?, cache),
@@ -683,12 +688,15 @@ fn apply_committed(core: &Core, commit: LogLength) -> Result<(), OpenError> {
     let store = core.store();
     let from = LogLength::after(core.meta.lock().value.target.log_id);
     let source = ReadFrom::KernelCache;
-    for_each_frame(&store.journal, source, from.0, commit.0, |frame| {
+    for_each_frame::<OpenError>(&store.journal, source, from.0, commit.0, |frame| {
         core.apply_at_open(&store, frame)?;
         core.report_use();
         if store.charged_bytes() >= core.options.version_bytes_limit {
             core.checkpoint()?;
         }
         Ok(())
-    })
+    })?;
+    let applied = LogLength::after(store.readers.newest().applied.log_id);
+    assert_eq!(applied, commit, "recovery applies all committed frames");
+    Ok(())
 }

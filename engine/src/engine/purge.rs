@@ -19,6 +19,7 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{Generation, LogId, LogIndex};
 
 use super::log::journal_distance;
+use super::recovery::decide::LogLength;
 use super::{Core, Engine};
 use crate::space::SpaceLevel;
 use crate::store::{AppliedState, Store};
@@ -184,6 +185,12 @@ impl Pins {
 
         let holding = all.values().filter(|pinned| pinned.holds_in(store));
         let first_pinned = holding.map(|pinned| pinned.from).min();
+        if let Some(first_pinned) = first_pinned {
+            assert!(
+                store.journal.first_kept().next_index() <= first_pinned,
+                "frame {first_pinned} was purged while it was pinned"
+            );
+        }
         purge(first_pinned)
     }
 
@@ -360,7 +367,7 @@ impl Engine {
 }
 
 impl Core {
-    /// Recycles the journal segments that are no longer needed.
+    /// Recycles the journal segments that are no longer needed. The caller holds `maintenance`.
     pub(crate) fn purge_journal(&self, store: &Store) -> Result<(), StorageError> {
         let is_standalone = self.standalone.load(Ordering::Relaxed);
         let last_allowed = *self.purge_allowed.lock();
@@ -370,10 +377,13 @@ impl Core {
             None => return Ok(()),
         };
         let purged = self.with_purge_bound(store, |bound| store.journal.purge(bound.min(allowed)));
-        match purged {
-            Some(result) => result.map(drop),
-            None => Ok(()),
-        }
+        let last_purged = purged.transpose()?.flatten();
+        let checkpointed = self.meta.checkpoint_id();
+        assert!(
+            LogLength::after(last_purged) <= LogLength::after(checkpointed),
+            "the journal is purged up to {last_purged:?}, beyond the checkpoint {checkpointed:?}"
+        );
+        Ok(())
     }
 
     /// Calls `purge` with the last frame that neither the checkpoint, a pin nor the retention

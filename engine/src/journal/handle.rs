@@ -218,6 +218,11 @@ impl Journal {
             state.ensure_open()?;
             let gone = state.purge(upto);
             if !gone.is_empty() {
+                let waiting = state.spares.purged.back();
+                assert!(
+                    waiting.is_none_or(|waiting| waiting.number < gone[0].number),
+                    "segments are removed oldest first"
+                );
                 state.spares.purged.extend(gone);
                 shared.spare_wake.notify_all();
             }

@@ -305,6 +305,10 @@ fn housekeep(shared: &Shared, runner: Runner) -> Result<bool, StorageError> {
     };
 
     let mut state = shared.state.lock();
+    assert!(
+        state.spares.working,
+        "one task on the spares runs at a time"
+    );
     state.spares.working = false;
     state.spares.made_bytes = 0;
     shared.spare_wake.notify_all();

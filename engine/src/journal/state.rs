@@ -199,7 +199,7 @@ impl JournalState {
         segments: VecDeque<Segment>,
         cache_bytes: usize,
     ) -> Self {
-        assert!(!segments.is_empty());
+        assert!(!segments.is_empty(), "a journal has a segment");
         let durable = index.end().previous;
         let cache = Cache::new(cache_bytes);
         Self {
@@ -212,6 +212,23 @@ impl JournalState {
             high_water: HighWater::default(),
             ..Self::default()
         }
+    }
+
+    /// Asserts the order of the positions in the module's diagram.
+    fn assert_positions(&self) {
+        let first_pending = index_after(self.durable);
+        let end = self.index.next_index();
+        assert!(
+            (self.index.first_index()..=end).contains(&first_pending),
+            "the durable frame {:?} is outside the log from {:?} to {:?}",
+            self.durable,
+            self.index.start(),
+            self.index.end()
+        );
+        debug_assert!(
+            first_pending == end || self.cache.get(first_pending).is_some(),
+            "frame {first_pending} is neither durable nor in memory"
+        );
     }
 
     pub fn ensure_running(&self) -> Result<(), StorageError> {
@@ -297,6 +314,7 @@ impl JournalState {
                 _ => {}
             }
         }
+        self.assert_positions();
         self.truncations += 1;
         self.enqueue(Job::Truncate(last), Some(done));
     }
@@ -321,6 +339,7 @@ impl JournalState {
             let start = self.segments[0].start;
             self.index.purge(start);
             self.cache.drop_below(start.next_index());
+            self.assert_positions();
         }
         gone
     }
@@ -394,6 +413,10 @@ impl JournalState {
         }
 
         self.queued_bytes -= bytes;
+        assert!(
+            self.has_work() || self.queued_bytes == 0,
+            "an empty queue has no bytes"
+        );
         let live_below = frames
             .last()
             .map_or(self.index.next_index(), |frame| frame.log_id().index.next());
@@ -449,6 +472,10 @@ impl JournalState {
     }
 
     pub fn finish(&mut self) {
+        assert!(
+            self.in_flight.is_some() || self.poisoned.is_some(),
+            "only work that was taken can finish"
+        );
         self.in_flight = None;
         self.note_progress();
     }
@@ -457,7 +484,11 @@ impl JournalState {
     pub fn finish_group(&mut self, frames: &[Frame], written: Written, took: Duration) {
         let in_flight = self.in_flight.take().expect("a group was taken");
         self.note_progress();
-        assert_eq!(frames.len(), written.positions.len());
+        assert_eq!(
+            frames.len(),
+            written.positions.len(),
+            "each frame has a position"
+        );
         for (frame, position) in frames.iter().zip(written.positions) {
             let index = frame.log_id().index;
             if index < in_flight.live_below {
@@ -470,12 +501,19 @@ impl JournalState {
             }
         }
         if let Some(segment) = written.segment {
+            let last = self.segments.back().expect("a journal has a segment");
+            assert_eq!(segment.number, last.number + 1, "segments are consecutive");
             self.push_segment(segment);
         }
         self.end_offset = written.end_offset;
+        assert!(
+            self.high_water < written.high_water,
+            "each group raises the high-water mark"
+        );
         self.high_water = written.high_water;
         self.spares.note_group(written.bytes);
         self.cache.evict(self.durable.map(|durable| durable.index));
+        self.assert_positions();
 
         self.stats.recent_sync = match self.stats.groups {
             0 => took,
@@ -511,6 +549,10 @@ impl JournalState {
             .segments
             .back()
             .expect("a truncation targets a retained segment");
+        assert_eq!(
+            last.number, target.segment,
+            "the journal ends in the segment of its truncation"
+        );
         self.spares.sizes.current = last.allocated_bytes;
         let least = self.spares.sizes.least;
         gone.extend(self.strays.drain(..).map(|number| Retired {
@@ -793,6 +835,11 @@ impl Index {
         let slot = self
             .slot(index)
             .expect("a frame being written is in the index");
+        debug_assert_eq!(
+            self.entries[slot].position,
+            JournalPosition(0),
+            "frame {index} is written once"
+        );
         self.entries[slot].position = position;
     }
 
@@ -849,6 +896,12 @@ impl Cache {
     }
 
     pub fn push(&mut self, frame: Frame) {
+        debug_assert!(
+            self.frames
+                .back()
+                .is_none_or(|last| last.log_id().index.next() == frame.log_id().index),
+            "cached frames are consecutive"
+        );
         self.bytes += frame.frame_bytes();
         self.frames.push_back(frame);
     }

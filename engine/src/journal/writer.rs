@@ -126,6 +126,11 @@ impl Shared {
             let mut state = self.state.lock();
             let fail_points = self.options.fail_points;
             if !state.has_work() || fail_points.is_set("journal.queue_not_rechecked") {
+                debug_assert_eq!(
+                    state.drainer,
+                    Some(thread::current().id()),
+                    "one thread drains at a time"
+                );
                 state.drainer = None;
                 if state.closing {
                     // The closing thread waits for this.
@@ -391,6 +396,15 @@ impl SegmentWriter {
                 "the tail ends with the group"
             );
         }
+        assert_eq!(
+            layout.block.number,
+            self.number + 1,
+            "nothing else is written while a group is in flight"
+        );
+        assert!(
+            self.attested <= layout.block.attested,
+            "only a truncation lowers the attested position"
+        );
         self.last = layout.last;
         self.number = layout.block.number;
         self.offset = layout.written.end_offset;
@@ -527,6 +541,10 @@ impl SegmentWriter {
 
     /// Attests all groups. Nothing is synced, because losing an attest block loses no frame.
     fn attest(&mut self, is_closing: bool) -> Result<(), StorageError> {
+        assert!(
+            self.taken.is_none(),
+            "an attest block would overwrite the group in flight"
+        );
         let position = self.durable();
         let is_in_header = match self.attest_in_header(position) {
             Ok(()) => true,
@@ -610,10 +628,12 @@ impl SegmentWriter {
             .chain([zeros])
             .map(IoSlice::new)
             .collect();
-        Blocks {
-            offset: self.offset - before.len() as u64,
-            slices,
-        }
+        let offset = self.offset - before.len() as u64;
+        assert!(
+            offset.is_multiple_of(BLOCK_BYTES),
+            "a write begins with a whole disk block"
+        );
+        Blocks { offset, slices }
     }
 
     fn write(&self, blocks: &Blocks<'_>) -> Result<(), StorageError> {
@@ -676,6 +696,10 @@ impl SegmentWriter {
             "the last unit of a segment is reserved for truncation"
         );
         let position = self.geometry.position(target.segment, target.offset);
+        assert!(
+            position <= self.durable(),
+            "a truncation lies within the written journal"
+        );
         let block = GroupBlock::new(
             GroupKind::Cut,
             (self.number + 1, self.epoch + 1),

@@ -695,6 +695,10 @@ impl Store {
             return;
         }
         for batch in head.staged.drain(..) {
+            assert!(
+                batch.last_txn > head.view.applied.txn_id,
+                "a staged batch is newer than every snapshot"
+            );
             for number in &batch.pages {
                 self.versions.drop_version(*number, batch.last_txn);
             }

@@ -116,7 +116,8 @@ impl PageCache {
             if entry.page.is_none() && page.is_some() {
                 bytes.fetch_add(PAGE_BYTES, Relaxed);
             } else if entry.page.is_some() && page.is_none() {
-                bytes.fetch_sub(PAGE_BYTES, Relaxed);
+                let counted = bytes.fetch_sub(PAGE_BYTES, Relaxed);
+                debug_assert!(counted >= PAGE_BYTES, "every cached page is counted");
             }
         }
         entry.page = page;
@@ -346,6 +347,7 @@ impl FileCache {
 impl Drop for FileCache {
     fn drop(&mut self) {
         self.clear();
+        assert_eq!(self.bytes(), 0, "every cached page is in a queue");
         self.count_versions(|| 0);
     }
 }

@@ -492,7 +492,15 @@ impl Store {
 
     /// Records that the checkpoint of `txn_id` has finished and dropped its versions.
     pub(crate) fn note_checkpoint(&self, txn_id: TxnId) {
-        self.checkpointed.store(txn_id.0, Ordering::Release);
+        let before = self.checkpointed.swap(txn_id.0, Ordering::Release);
+        assert!(
+            before <= txn_id.0,
+            "the checkpoint goes back from txn {before} to {txn_id}"
+        );
+        assert!(
+            txn_id <= self.readers.newest().applied.txn_id,
+            "the checkpoint of txn {txn_id} is ahead of the applied state"
+        );
         self.relieve();
     }
 

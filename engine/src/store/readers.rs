@@ -129,6 +129,7 @@ impl<S> LaneReaders<S> {
         let place = Location::caller();
         let number = self.take_free_slot();
         let slot = &mut self.slots[number];
+        debug_assert!(slot.reader.is_none(), "a free slot has no reader");
         slot.expired.store(false, Ordering::Release);
         slot.reader = Some(OpenReader {
             published: published.clone(),

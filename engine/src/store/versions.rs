@@ -499,7 +499,8 @@ impl VersionTable {
             shard.remove(&number);
             self.present.remove(number);
         }
-        self.bytes.fetch_sub(freed, Ordering::Relaxed);
+        let counted = self.bytes.fetch_sub(freed, Ordering::Relaxed);
+        debug_assert!(freed <= counted, "the bytes of every version are counted");
     }
 
     /// Drops a staged version that will never be applied.

@@ -616,6 +616,11 @@ impl Batch {
 
         let mut head = store.head.lock();
         let batch = head.next_batch;
+        debug_assert_eq!(
+            head.newest().0,
+            builds_on,
+            "a batch builds on the newest staged state"
+        );
         head.next_batch = BatchId(batch.0 + 1);
         head.allocator = Some(pages.allocator);
         let first_txn = builds_on.next();

@@ -220,6 +220,10 @@ impl<'d> Destination<'d> {
 
     /// Makes the new generation current, in the three steps above.
     pub(super) fn switch(mut self, meta: &NodeMeta) -> Result<(), RestoreError> {
+        assert_eq!(
+            meta.generation, self.generation,
+            "the switch keeps the generation that was built, and removes all others"
+        );
         let disk = &**self.disk;
         disk.sync_dir(&self.home)?;
         disk.sync_dir(self.directory)?;

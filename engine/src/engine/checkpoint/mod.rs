@@ -197,6 +197,9 @@ impl Core {
         }
 
         // Steps 3 and 4: write the pages and sync.
+        if !fail_points.is_set("checkpoint.ignores_readers") {
+            assert_no_older_reader(store, target);
+        }
         let throttle = WriteThrottle::new(self, store, speed);
         let pause = |progress| throttle.after_write(progress);
         let pages = write_pages(
@@ -232,6 +235,10 @@ impl Core {
             }
             store.mark_clean(*number, target.txn_id);
         }
+        debug_assert!(
+            store.versions.changed_at(target.txn_id).is_empty(),
+            "a finished checkpoint leaves no version up to its target"
+        );
         self.report_use();
         store.note_checkpoint(target.txn_id);
         Counters::add(&self.counters.checkpoints, 1);
@@ -253,6 +260,18 @@ impl Core {
             assert!(meta.target.log_id <= target.log_id, "the target went back");
             meta.target = target.clone();
         })
+    }
+}
+
+/// The checkpoint is registered at the oldest snapshot, and a new reader opens the newest one or
+/// copies an open one.
+fn assert_no_older_reader(store: &Store, target: &AppliedState) {
+    if let Some(oldest) = store.readers.oldest() {
+        assert!(
+            oldest.txn_id >= target.txn_id,
+            "a checkpoint of txn {} would overwrite the pages of {oldest:?}",
+            target.txn_id
+        );
     }
 }
 

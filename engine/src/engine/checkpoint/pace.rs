@@ -184,7 +184,8 @@ impl<'a> WriteThrottle<'a> {
             let pacer = Pacer::new(limits, throttle.sample());
             throttle.pacer = Some(RefCell::new(pacer));
         }
-        core.checkpointing.store(true, Ordering::Relaxed);
+        let was_running = core.checkpointing.swap(true, Ordering::Relaxed);
+        assert!(!was_running, "one checkpoint at a time writes pages");
         if core.options.background {
             *core.brake.lock() =
                 Brake::new(store.charged_bytes(), limits.version_bytes, throttle.began);

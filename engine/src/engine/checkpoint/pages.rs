@@ -101,6 +101,12 @@ pub(crate) fn write_pages(
     store.data.write_run(run_start, &run, &wrote)?;
     zero(free)?;
 
+    assert!(
+        written.get() == all || fail_points.is_set("checkpoint.free_pages_not_zeroed"),
+        "a checkpoint writes or zeroes each changed page once: {} of {all}",
+        written.get()
+    );
+
     if fail_points.is_set("checkpoint.pages_freed_early") {
         for (number, image) in store.versions.collect_at(TxnId(u64::MAX)) {
             if matches!(image, Image::Free) && number.0 < page_count {

@@ -151,6 +151,10 @@ pub fn decide(observed: &Observed) -> Decision {
         return Decision::Damaged(DirectoryDamage::OtherHistory);
     }
     let commit = committed.min(journal_end).max(target);
+    assert!(
+        [journal_start, checkpoint, target, commit, journal_end].is_sorted(),
+        "recovery needs frames that the journal lacks: {observed:?}"
+    );
     if target == checkpoint {
         Decision::Clean { commit }
     } else {

@@ -39,9 +39,12 @@ pub(crate) fn for_each_frame<E: From<StorageError>>(
         let frames = journal.read_from(source, LogIndex(at), LogIndex(until), read_bytes)?;
         assert!(!frames.is_empty(), "the journal must hold frame {at}");
         for frame in &frames {
+            // The journal compares each frame that it reads with its index.
+            assert_eq!(frame.log_id().index.0, at, "frames are replayed in order");
             each(frame)?;
             at += 1;
         }
+        assert!(at <= until, "frames after {until} were replayed");
     }
     Ok(())
 }
