@@ -1,14 +1,23 @@
 package robustness
 
 import (
+	"context"
 	"errors"
 	"sync"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"calamus/tests/cluster"
 )
 
 // How often a fault is repeated if it does not take effect. After that, the history fails.
 const faultAttempts = 5
+
+// How long a member outlives its disk in a power cut. It must acknowledge no write that arrives meanwhile.
+const diskLead = 150 * time.Millisecond
+
+const localReadTimeout = 3 * time.Second
 
 // A fault breaks the cluster under traffic, and mends it. It does not wait until the members serve again.
 type fault struct {
@@ -115,7 +124,14 @@ func (r *recording) cutOneLink() bool {
 func (r *recording) fallsBehind(victim *cluster.Member) bool {
 	missed := r.awaitWrites()
 	r.awaitWrites()
-	return r.revisionAt(victim) < missed
+	ctx, cancel := context.WithTimeout(context.Background(), localReadTimeout)
+	defer cancel()
+	read, err := r.client(victim).Get(ctx, lastKey, clientv3.WithSerializable())
+	// Unlike etcd, a member may acknowledge a write before it has applied it. Its local reads then wait for that write.
+	if errors.Is(err, context.DeadlineExceeded) {
+		return true
+	}
+	return err == nil && read.Header.Revision < missed
 }
 
 // replace adds a fourth member, and then removes the one that choose returns.
@@ -143,6 +159,7 @@ func (r *recording) unplug(victims ...*cluster.Member) bool {
 	}
 	cuts.Wait()
 	check(r.t, errors.Join(failures...))
+	time.Sleep(diskLead)
 	for _, victim := range victims {
 		// It may have noticed the errors of its disk.
 		victim.Discard()

@@ -90,7 +90,7 @@ func TestValidationFindsLostWrites(t *testing.T) {
 	findFailPoint(t, plan{workload: etcdHigh.withFewClients(), faults: []fault{unplugAll}, failPoints: "acknowledge_before_sync"})
 }
 
-// findFailPoint repeats a plan until a history is not linearizable, because a bug need not show in each.
+// findFailPoint repeats a plan until a history is refuted, because a bug need not show in each.
 func findFailPoint(t *testing.T, plan plan) {
 	const attempts = 20
 	for attempt := 1; attempt <= attempts; attempt++ {
@@ -100,7 +100,7 @@ func findFailPoint(t *testing.T, plan plan) {
 			isOver = true
 			verdict := record(t, plan).judge(t)
 			t.Log("the verdict:", verdict)
-			isOver = errors.Is(verdict, errNotLinearizable)
+			isOver = errors.Is(verdict, errRefuted)
 		})
 		if isOver {
 			return

@@ -29,8 +29,8 @@ const (
 	minimumCalls = roundRevisions / 2
 )
 
-// errNotLinearizable is the verdict that no order of the calls explains their results. A timeout is another error.
-var errNotLinearizable = errors.New("the history is not linearizable")
+// errRefuted is the verdict that a history breaks etcd's guarantees. An undecided one has another error.
+var errRefuted = errors.New("the history is refuted")
 
 // judging admits one validation at a time, because etcd's has its deadline in a global variable.
 var judging sync.Mutex
@@ -81,17 +81,16 @@ func (h *history) validate(t *testing.T, reports []report.ClientReport) (verdict
 	if result.Linearization.Status != validate.Unknown {
 		h.linearization = &result.Linearization
 	}
-	if result.Linearization.Status == validate.Failure {
-		return fmt.Errorf("%w: %v", errNotLinearizable, result.Linearization.Result)
+	statuses := []validate.ResultStatus{result.Linearization.Status, result.Watch.Status, result.Serializable.Status}
+	if slices.Contains(statuses, validate.Failure) {
+		return fmt.Errorf("%w: %w", errRefuted, result.Error())
 	}
 	if err := result.Error(); err != nil {
 		return err
 	}
 	// To etcd, a validation that it has skipped is no error.
-	for _, part := range []validate.Result{result.Assumptions, result.Linearization.Result, result.Watch, result.Serializable} {
-		if part.Status != validate.Success {
-			return errors.New("etcd has skipped a part of its validation")
-		}
+	if slices.Contains(statuses, validate.Unknown) {
+		return errors.New("etcd has skipped a part of its validation")
 	}
 	return nil
 }

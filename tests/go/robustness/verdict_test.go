@@ -110,11 +110,11 @@ func TestVerdicts(t *testing.T) {
 			s.create("b", 0, 4)
 			s.calls.AppendDelete("a", s.tick(), s.tick(), nil, errNoAnswer)
 		}},
-		{"a read is stale", errNotLinearizable.Error(), func(s *script) {
+		{"a read is stale", "linearization: Failure", func(s *script) {
 			s.create("a", 0, 2)
 			s.readNothing(firstRevision)
 		}},
-		{"a write without an answer has happened twice", errNotLinearizable.Error(), func(s *script) {
+		{"a write without an answer has happened twice", "linearization: Failure", func(s *script) {
 			s.calls.AppendPut("a", "a", s.tick(), s.tick(), nil, errNoAnswer)
 			s.see(created("a", 0, 2))
 			s.see(created("a", 0, 3))
