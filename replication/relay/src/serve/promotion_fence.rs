@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_engine::StorageError;
-use calamus_engine::replica::Engine;
+use calamus_engine::replica::{Engine, FailPoints};
 use calamus_proto::relay::v1::{FenceRequest, FenceResponse, Fork};
 use calamus_proto::v1::{Member, Standby};
 use calamus_proto::{era_of, is_same_node};
@@ -142,6 +142,9 @@ pub(super) async fn note_answer(node: &Node, called: &Standby, answer: &FenceRes
     };
     let has_answered = |duty: &Standby| {
         let has_name = answer.name.is_empty() || answer.name == duty.name;
+        if FailPoints::from_environment().is_set("relay.namesake_ends_fence") {
+            return has_name;
+        }
         has_name && is_same_node(duty.raft_id, answer.raft_id).unwrap_or(duty == called)
     };
     for (key, duty) in &records.nodes {

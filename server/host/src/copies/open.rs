@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use calamus_disk::FailPoints;
 use calamus_engine::replica::Engine;
 use calamus_replication::{Node, NodeError};
 use futures::future::BoxFuture;
@@ -12,6 +13,7 @@ use super::Copies;
 use super::copy::{LocalCopy, Open};
 use super::incarnations::group_id;
 use super::jobs::{Problem, blocking};
+use super::run::note_opening;
 use super::state::Files;
 use crate::backups::targets::Targets;
 use crate::catalog::{Entry, EntryRules};
@@ -65,7 +67,8 @@ impl Copies {
                 return Err(Files::Unlisted.why_unusable().into());
             }
         };
-        if copy.folder.records()?.confirmed_drops > entry.drops {
+        let ignores_drop = FailPoints::from_environment().is_set("copies.drop_record_ignored");
+        if copy.folder.records()?.confirmed_drops > entry.drops && !ignores_drop {
             return Err("it was dropped, and this node's catalog does not know that; if the catalog was restored from a backup, remove the files `dropped-*` in its folder, and any folder `ID.dropped` beside it".into());
         }
 
@@ -115,6 +118,9 @@ impl Copies {
             move || copies.open_listed(&copy, &entry)
         };
         let engine = blocking(open_files).await?;
+        if !FailPoints::from_environment().is_set("copies.opening_not_noted") {
+            note_opening(copy).await;
+        }
         self.passed(CopyStep::FilesOpened);
 
         let mut config = self.default.config.clone();

@@ -2,6 +2,17 @@
 //!
 //! To its group, a closed copy is a node that has stopped. So any copy may close at any time, and
 //! the nodes need not agree on it.
+//!
+//! # Why a closed copy misses no work
+//!
+//! Its note says when it must open again. A write can bring earlier work at any of these moments:
+//!
+//! | the copy | its note says |
+//! | --- | --- |
+//! | is open, and its node crashes | at once; that is durable before the copy takes an entry |
+//! | applies the write after it has looked for work, while it closes | at once |
+//! | closes with the write in its log, and does not know that it is committed | after [`UNAPPLIED_PAUSE`] |
+//! | lacks the write | nothing of it, but each quorum has a copy that has it |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +29,7 @@ use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use super::copy::{LocalCopy, Open, Phase};
+use super::folder::Note;
 use super::jobs::{Problem, blocking};
 use super::open::{Running, set_quota};
 use super::state::{Files, GRACE};
@@ -37,6 +49,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(5);
 const SITE_CHANGE_MICROS: u64 = 60_000_000;
 /// The pause after a failure to anchor the lifetimes, because each try is a write.
 const ANCHOR_PAUSE: Duration = Duration::from_secs(5);
+/// A copy that closes with entries that it has not applied looks for a quorum again after this time.
+const UNAPPLIED_PAUSE: Duration = Duration::from_secs(60);
 /// A copy probes its quorum this many times less often than `default`.
 const HEALTH_FACTOR: u32 = 4;
 
@@ -236,8 +250,7 @@ impl Copies {
                 record_service(copy, entry.drops, self.catalog_timeline()).await;
                 continue;
             }
-            let is_outdated = written.due_micros != 0
-                || written.name != note.name
+            let is_outdated = written.name != note.name
                 || written.scrubbed_micros != note.scrubbed_micros
                 || written.access_control != note.access_control;
             if is_outdated && *open.is_ready.borrow() {
@@ -302,12 +315,19 @@ impl Copies {
             let read = move |engine: &Engine| Roster::read(engine, &access).ok();
             roster = disk_reads::read(&engine, read).await;
         }
-        let due_in = if is_sound {
-            next_work(database).await
-        } else {
-            Some(Duration::ZERO)
-        };
+        let examined_txn = engine.applied().txn_id;
+        let mut due_in = Duration::ZERO;
+        if is_sound {
+            due_in = next_work(database).await.unwrap_or(Duration::MAX);
+        }
         database.node.shutdown(false).await?;
+        let applied = engine.applied();
+        if applied.txn_id != examined_txn {
+            due_in = Duration::ZERO;
+        }
+        if applied.log_id < engine.log_state().last {
+            due_in = due_in.min(UNAPPLIED_PAUSE);
+        }
         if let Some(roster) = roster
             && engine.log_state().last == last_entry
         {
@@ -319,7 +339,7 @@ impl Copies {
 
         blocking(move || engine.shrink_closed()).await?;
         {
-            let due_in = due_in.unwrap_or(Duration::MAX).as_micros();
+            let due_in = due_in.as_micros();
             let mut note = copy.note.lock();
             note.closed_micros = self.now_micros();
             note.due_micros = note
@@ -390,9 +410,21 @@ async fn record_service(copy: &LocalCopy, drops: u64, catalog: Timeline) {
     }
 }
 
+/// Makes a start after a crash open the copy. The note in memory follows once the copy is open,
+/// because health would otherwise take an opening copy for one that has crashed.
+pub(super) async fn note_opening(copy: &LocalCopy) {
+    let mut note = copy.note.lock().clone();
+    note.due_micros = 0;
+    store_note(copy, note).await;
+}
+
 async fn write_note(copy: &LocalCopy) {
-    let folder = copy.folder.clone();
     let note = copy.note.lock().clone();
+    store_note(copy, note).await;
+}
+
+async fn store_note(copy: &LocalCopy, note: Note) {
+    let folder = copy.folder.clone();
     if let Err(problem) = blocking(move || folder.write_note(&note)).await {
         warn!(%problem, "cannot write the file `note`");
     }
