@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::IoSlice;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::sim::LARGE_SECTOR_BYTES;
@@ -59,10 +59,14 @@ pub fn create() -> (SimDisk, Engine) {
     (sim, engine.unwrap())
 }
 
+/// The data file of the engine in [`DIRECTORY`]. Reading it switches no threads.
+pub type DataFile = Arc<OnceLock<Arc<dyn DiskFile>>>;
+
 pub struct SwitchingDisk {
     pub sim: SimDisk,
     /// A simulated file has no memory map, so this puts the data file on the real disk.
     pub maps_data: bool,
+    pub data_file: DataFile,
     pub queue: Option<Arc<Queue>>,
 }
 
@@ -72,6 +76,7 @@ impl SwitchingDisk {
         Self {
             sim: image.crash(CrashChoice::KeepAll),
             maps_data: false,
+            data_file: DataFile::default(),
             queue: None,
         }
     }
@@ -89,9 +94,13 @@ impl DiskInFront for SwitchingDisk {
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>> {
         let mut file = Disk::open(&self.sim, path, mode)?;
-        let is_real = self.maps_data && path.ends_with("data");
+        let is_data = path.starts_with(DIRECTORY) && path.ends_with("data");
+        let is_real = is_data && self.maps_data;
         if is_real {
             file = real_copy(&*file)?;
+        }
+        if is_data {
+            self.data_file.get_or_init(|| file.clone());
         }
         Ok(Arc::new(SwitchingFile { file, is_real }))
     }
@@ -101,13 +110,17 @@ impl DiskInFront for SwitchingDisk {
     }
 }
 
+pub fn contents(file: &dyn DiskFile) -> Vec<u8> {
+    let mut bytes = vec![0; file.len().unwrap() as usize];
+    file.read_exact_at(&mut bytes, 0).unwrap();
+    bytes
+}
+
 /// The copy has no name, so a failure leaves nothing behind.
 fn real_copy(file: &dyn DiskFile) -> Result<Arc<dyn DiskFile>> {
-    let mut bytes = vec![0; file.len()? as usize];
-    file.read_exact_at(&mut bytes, 0)?;
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("data");
-    std::fs::write(&path, bytes).unwrap();
+    std::fs::write(&path, contents(file)).unwrap();
     RealDisk::new().open(&path, OpenMode::Write)
 }
 

@@ -16,13 +16,13 @@ use shuttle::{Config, FailurePersistence, Runner};
 use crate::clock;
 
 /// The schedules of a seed in which each step goes to a random thread.
-const RANDOM_SCHEDULES: usize = 1;
+const RANDOM_SCHEDULES: usize = 3;
 /// Those in which a thread runs until it waits, or until one of a few random steps. The first of them
 /// only counts the steps.
-const PCT_SCHEDULES: usize = 9;
+const PCT_SCHEDULES: usize = 7;
 /// A seed takes one of these as the number of those steps, plus one. A workload has thousands of
 /// steps, and meets each race several times, so larger depths than usual pay.
-const PCT_DEPTHS: [usize; 4] = [3, 10, 30, 60];
+const PCT_DEPTHS: [usize; 4] = [3, 20, 60, 120];
 
 thread_local! {
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };

@@ -4,6 +4,7 @@
 //!   Its only error is that it has expired, and only if memory is short.
 //! - A snapshot has every transaction that was applied before it was opened.
 //! - The writer produces the same pages as it does without other threads.
+//! - After a checkpoint, the data file holds exactly its state.
 //! - No sound page counts as damaged, and no version or reader is left at the end.
 
 use std::ops::Bound;
@@ -13,15 +14,16 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use calamus_engine::engine::Prefetch;
 use calamus_engine::misses::without_disk;
 use calamus_engine::offline::verify::check_pages;
-use calamus_engine::replica::{DatabaseId, Engine, PageNumber, Record, SharedResources};
-use calamus_engine::tree::btree::TAIL_BYTES;
-use calamus_engine::tree::page::PAGE_BYTES;
-use calamus_engine::{Batch, BatchError, EngineOptions, ReadError, ReadTxn};
+use calamus_engine::replica::{DatabaseId, Digest, Engine, PageNumber, Record, SharedResources};
+use calamus_engine::tree::btree::{PageSource, TAIL_BYTES};
+use calamus_engine::tree::page::{PAGE_BYTES, Page};
+use calamus_engine::{Batch, BatchError, EngineOptions, ReadError, ReadTxn, TxnId};
 use rand::RngExt;
 use rand::rngs::StdRng;
+use shuttle::sync::Mutex;
 use shuttle::thread;
 
-use crate::disk::{self, SwitchingDisk};
+use crate::disk::{self, DataFile, SwitchingDisk};
 use crate::history::{self, History, KEYS, State, TREE};
 use crate::search::{explore, maybe_yield, pick};
 
@@ -65,12 +67,16 @@ enum Snapshot {
     Copy,
     /// It has none for a moment, so a checkpoint can reach the newest state.
     ReopenLater,
+    /// It opens the next state as soon as that is published, while the writer still prunes versions.
+    ReopenAtCommit,
 }
 
 #[derive(Clone, Copy)]
 enum Read {
     Values,
     Tails,
+    /// It reads every page, and compares their digest.
+    Pages,
     /// It reads without waiting, and loads the pages that it misses.
     AfterMisses,
     /// It first loads all pages of the file, whether they are in use or not.
@@ -94,8 +100,8 @@ impl Workload {
         }
         let mut step = || {
             use {Read::*, Snapshot::*};
-            let snapshot = pick(random, &[Keep, Copy, Reopen, Reopen, ReopenLater]);
-            let read = pick(random, &[Values, Values, Tails, AfterMisses, AfterPrefetch]);
+            let snapshot = pick(random, &[Keep, Copy, Reopen, ReopenLater, ReopenAtCommit]);
+            let read = pick(random, &[Values, Tails, Pages, AfterMisses, AfterPrefetch]);
             (snapshot, read)
         };
         let mut steps = || (0..STEPS_PER_READER).map(|_| step()).collect();
@@ -113,6 +119,8 @@ impl Workload {
         disk.maps_data = self.options.page_cache_bytes.is_none();
         Node {
             workload: self,
+            data_file: disk.data_file.clone(),
+            checkpointing: Mutex::new(()),
             engine: disk.open_engine(self.options),
             applied: AtomicU64::new(0),
         }
@@ -161,6 +169,9 @@ fn run_with_a_neighbour(workload: &Workload) {
 struct Node<'a> {
     workload: &'a Workload,
     engine: Engine,
+    data_file: DataFile,
+    /// Keeps a second checkpoint from changing the file while it is compared.
+    checkpointing: Mutex<()>,
     /// The last txn id for which `apply` has returned. The scheduler does not see this variable.
     applied: AtomicU64,
 }
@@ -191,14 +202,24 @@ impl Node<'_> {
                 Err(error) => panic!("{error}"),
             }
             thread::yield_now();
-            self.engine.checkpoint().unwrap();
+            self.checkpoint();
         }
+    }
+
+    fn checkpoint(&self) {
+        let _alone = self.checkpointing.lock().unwrap();
+        self.engine.checkpoint().unwrap();
+        let bytes = disk::contents(&**self.data_file.get().expect("it is open"));
+        let (pages, _) = bytes.as_chunks();
+        let found = digest_of(pages.iter().map(|page| Page::from_ref(page).checksum()));
+        let expected = self.engine.checkpointed().digest;
+        assert_eq!(found, expected, "the data file differs from its checkpoint");
     }
 
     fn checkpoint_repeatedly(&self) {
         for _ in 0..CHECKPOINTS {
             thread::yield_now();
-            self.engine.checkpoint().unwrap();
+            self.checkpoint();
             maybe_yield();
         }
     }
@@ -210,20 +231,49 @@ impl Node<'_> {
         snapshot
     }
 
+    fn change(&self, snapshot: ReadTxn, change: Snapshot) -> ReadTxn {
+        let seen = snapshot.txn_id();
+        match change {
+            Snapshot::Keep => snapshot,
+            Snapshot::Copy => {
+                let copy = snapshot.clone();
+                let has_escaped = snapshot.is_expired() && !copy.is_expired();
+                assert!(!has_escaped, "the copy of an expired reader is live");
+                copy
+            }
+            Snapshot::Reopen => {
+                drop(snapshot);
+                self.open_snapshot()
+            }
+            Snapshot::ReopenLater => {
+                drop(snapshot);
+                thread::yield_now();
+                self.open_snapshot()
+            }
+            Snapshot::ReopenAtCommit => {
+                drop(snapshot);
+                self.open_snapshot_after(seen)
+            }
+        }
+    }
+
+    /// Returns the last state if none follows `seen`.
+    fn open_snapshot_after(&self, seen: TxnId) -> ReadTxn {
+        let is_last = self.workload.history.states.keys().all(|id| *id <= seen);
+        loop {
+            let snapshot = self.open_snapshot();
+            if is_last || snapshot.txn_id() > seen {
+                return snapshot;
+            }
+            drop(snapshot);
+            thread::yield_now();
+        }
+    }
+
     fn read(&self, steps: &[(Snapshot, Read)]) {
         let mut snapshot = self.open_snapshot();
         for (change, read) in steps {
-            match change {
-                Snapshot::Keep => {}
-                Snapshot::Copy => snapshot = snapshot.clone(),
-                Snapshot::Reopen | Snapshot::ReopenLater => {
-                    drop(snapshot);
-                    if matches!(change, Snapshot::ReopenLater) {
-                        thread::yield_now();
-                    }
-                    snapshot = self.open_snapshot();
-                }
-            }
+            snapshot = self.change(snapshot, *change);
             match self.assert_state(&snapshot, *read) {
                 Ok(()) => {}
                 Err(ReadError::Expired) => {
@@ -242,6 +292,7 @@ impl Node<'_> {
         match read {
             Read::Values => {}
             Read::Tails => return assert_tails(snapshot, state),
+            Read::Pages => return assert_pages(snapshot),
             Read::AfterMisses => match without_disk(|| assert_values(snapshot, state)) {
                 (result, None) => return result,
                 // As in a node, the prefetch has a snapshot of its own.
@@ -256,7 +307,7 @@ impl Node<'_> {
     }
 
     fn assert_sound(&self) {
-        self.engine.checkpoint().unwrap();
+        self.checkpoint();
         let status = self.engine.status();
         assert_eq!(status.failed, None);
         assert_eq!(status.damage.found, 0, "a sound page counts as damaged");
@@ -270,6 +321,28 @@ impl Node<'_> {
         assert!(report.is_clean(), "{report:?}");
         assert_eq!(report.digest, self.engine.applied().digest);
     }
+}
+
+/// The digest of pages with these checksums, from page 0 on.
+fn digest_of(checksums: impl IntoIterator<Item = u64>) -> Digest {
+    let mut digest = Digest::default();
+    for (number, checksum) in (0..).zip(checksums) {
+        digest = digest.replace(PageNumber(number), 0, checksum);
+    }
+    digest
+}
+
+fn assert_pages(snapshot: &ReadTxn) -> Result<(), ReadError> {
+    let view = snapshot.view();
+    let mut checksums = Vec::new();
+    for number in 0..view.superblock.page_count {
+        checksums.push(snapshot.page(PageNumber(number))?.checksum());
+    }
+    assert!(
+        digest_of(checksums) == view.applied.digest,
+        "a reader does not see its snapshot: the digest of its pages differs"
+    );
+    Ok(())
 }
 
 fn assert_values(snapshot: &ReadTxn, state: &State) -> Result<(), ReadError> {
