@@ -4,13 +4,14 @@ use std::pin::pin;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use calamus_fuzz::Fuzz;
 use calamus_kernel::simulated;
 use futures::FutureExt;
 use tokio::time::{sleep, timeout};
 
 use crate::model::process::IS_CHILD;
 use crate::scripted_test::{Answer, Fake, cluster};
-use crate::{Client, Options, Transaction, Txn, TxnError};
+use crate::{Client, Endpoint, Options, Position, Transaction, Txn, TxnError};
 
 async fn start() -> (Fake, Client) {
     let node = cluster(1).remove(0);
@@ -156,4 +157,28 @@ async fn a_tiny_time_to_live_does_not_become_the_default() {
     let (_node, client) = start().await;
     let session = client.session_with(Duration::from_micros(60)).await;
     assert_eq!(session.unwrap().ttl(), Duration::from_millis(1));
+}
+
+#[test]
+fn fuzz_endpoints() {
+    let sample = "\"127.0.0.1:7001, [fe80::1%2]:7002;http://db-1.example:7003/\n";
+    Fuzz::new([sample])
+        .words(["@", "::", "://"])
+        .run_on_text(|text| {
+            for endpoint in Endpoint::list(text).ok()? {
+                let joined = format!("{}:{}", endpoint.host(), endpoint.port());
+                assert_eq!(joined.parse(), Ok(endpoint));
+            }
+            Some(())
+        });
+}
+
+#[test]
+fn fuzz_watch_position() {
+    let samples = [format!("{}/1/7\n", "0a".repeat(16)), "/0/3".to_owned()];
+    Fuzz::new(samples).run_on_text(|text| {
+        let position: Position = text.parse().ok()?;
+        assert_eq!(position.to_string().parse(), Ok(position));
+        Some(())
+    });
 }

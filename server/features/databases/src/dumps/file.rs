@@ -108,6 +108,7 @@ fn fill(input: &mut impl Read, bytes: &mut [u8]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use calamus_fuzz::Fuzz;
     use calamus_proto::v1::dump_part::Kind;
     use calamus_proto::v1::{DumpedEntries, Entry};
 
@@ -167,5 +168,31 @@ mod tests {
             let message = read(file).unwrap_err().to_string();
             assert!(message.contains(cause), "{message}");
         }
+    }
+
+    /// The input is the body of a part, which gets a valid checksum. It is also read as a file.
+    #[test]
+    fn fuzz_database_dump() {
+        const FRAMING_BYTES: usize = NAME.len() + VERSION.len() + 8;
+        const MANIFEST: &[u8] = b"\x0a\x00";
+        let file = file_of(vec![Entry {
+            key: "k".into(),
+            value: "v".into(),
+            version: 7,
+        }]);
+        let fuzz = Fuzz::new([&file[FRAMING_BYTES..], MANIFEST, &file]);
+        fuzz.memory_bytes(MAX_PART_BYTES + (1 << 20)).run(|input| {
+            let length = (input.len() as u32).to_le_bytes();
+            let framed = [&length, &crc32fast::hash(input).to_le_bytes(), input].concat();
+            let part = read(input)
+                .or_else(|_| read_part(&mut &framed[..]))
+                .ok()??;
+            if part.kind.is_some() {
+                let mut written = Vec::new();
+                write_part(&mut written, &part).unwrap();
+                assert_eq!(read_part(&mut &written[..]).unwrap(), Some(part));
+            }
+            Some(())
+        });
     }
 }

@@ -25,6 +25,8 @@ mod translate;
 mod values;
 
 #[cfg(test)]
+mod fuzz_test;
+#[cfg(test)]
 mod given_test;
 #[cfg(test)]
 mod translate_test;

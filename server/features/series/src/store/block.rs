@@ -259,18 +259,18 @@ mod tests {
             series(|n| n, f64::sqrt),
         ];
         let bits = |sample: &Sample| (sample.time, sample.value.to_bits());
-        Fuzz::new(samples)
-            .mutations(300)
-            .max_bytes(INLINE_BYTES)
-            .run(|bytes| {
-                let samples = Block::read(0, bytes.to_vec()).ok()?.samples().ok()?;
-                let blocks = Block::pack(&samples, None);
-                let again: Vec<_> = blocks
-                    .iter()
-                    .flat_map(|block| block.samples().unwrap())
-                    .collect();
-                assert!(again.iter().map(bits).eq(samples.iter().map(bits)));
-                Some(())
-            });
+        // pco trusts the size of a dictionary or a window, up to 256 MiB each, and has no setting
+        // against that.
+        let fuzz = Fuzz::new(samples).memory_bytes(1 << 30);
+        fuzz.mutations(300).max_bytes(INLINE_BYTES).run(|bytes| {
+            let samples = Block::read(0, bytes.to_vec()).ok()?.samples().ok()?;
+            let blocks = Block::pack(&samples, None);
+            let again: Vec<_> = blocks
+                .iter()
+                .flat_map(|block| block.samples().unwrap())
+                .collect();
+            assert!(again.iter().map(bits).eq(samples.iter().map(bits)));
+            Some(())
+        });
     }
 }
