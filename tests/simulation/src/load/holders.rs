@@ -14,7 +14,7 @@ use calamus_proto::v1::{
 use calamus_replication::error::reason;
 use futures::future::join_all;
 use futures::stream;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
@@ -23,7 +23,9 @@ use super::nodes::{Nodes, reason_of};
 use crate::trace::{self, require};
 
 /// The least that etcd's API grants.
-pub const TTL: Duration = Duration::from_secs(2);
+pub const SHORT_TTL: Duration = Duration::from_secs(2);
+/// Longer than the grace that a new leader gives to all.
+const LONG_TTL: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// What ends unless it is renewed.
@@ -38,8 +40,8 @@ impl Held {
     pub const ALL: [Held; 3] = [Held::Lease, Held::EtcdLease, Held::Session];
 
     /// Returns the id.
-    pub async fn grant(self, channel: Channel) -> Result<Response<u64>, Status> {
-        let ttl_ms = TTL.as_millis() as u64;
+    pub async fn grant(self, channel: Channel, ttl: Duration) -> Result<Response<u64>, Status> {
+        let ttl_ms = ttl.as_millis() as u64;
         Ok(match self {
             Held::Lease => {
                 let granted = LeasesClient::new(channel)
@@ -48,7 +50,7 @@ impl Held {
                 granted?.map(|lease| lease.lease_id)
             }
             Held::EtcdLease => {
-                let ttl = TTL.as_secs().cast_signed();
+                let ttl = ttl.as_secs().cast_signed();
                 let request = LeaseGrantRequest { ttl, id: 0 };
                 let granted = LeaseClient::new(channel).lease_grant(request).await;
                 granted?.map(|lease| lease.id.cast_unsigned())
@@ -106,24 +108,31 @@ async fn renew_etcd_lease(channel: Channel, id: i64) -> Result<Response<bool>, S
 
 pub async fn run() {
     let nodes = Nodes::default();
-    let holders = [Held::ALL, Held::ALL].concat().into_iter();
-    join_all(holders.map(|held| hold_one_after_the_other(&nodes, held))).await;
+    let mut holders = Vec::new();
+    for held in Held::ALL {
+        holders.push(hold_one_after_the_other(&nodes, held, SHORT_TTL));
+        holders.push(hold_one_after_the_other(&nodes, held, LONG_TTL));
+    }
+    join_all(holders).await;
 }
 
-async fn hold_one_after_the_other(nodes: &Nodes, held: Held) {
+async fn hold_one_after_the_other(nodes: &Nodes, held: Held, ttl: Duration) {
     while !is_ending() {
         let sent = Instant::now();
-        if let Ok(id) = nodes.call_any(|channel| held.grant(channel)).await {
-            hold(nodes, held, id, sent + TTL).await;
+        if let Ok(id) = nodes.call_any(|channel| held.grant(channel, ttl)).await {
+            hold(nodes, held, id, ttl, sent + ttl).await;
         }
         sleep(RETRY_PAUSE).await;
     }
 }
 
 /// Returns when it has ended, or the load ends.
-async fn hold(nodes: &Nodes, held: Held, id: u64, mut promised_until: Instant) {
+async fn hold(nodes: &Nodes, held: Held, id: u64, ttl: Duration, mut promised_until: Instant) {
     for sequence in 1.. {
-        sleep_until(promised_until - TTL.mul_f32(rand::random_range(0.02..0.6))).await;
+        let due = promised_until - ttl.mul_f32(rand::random_range(0.02..0.5));
+        while Instant::now() < due && !is_ending() {
+            sleep(RETRY_PAUSE.min(due - Instant::now())).await;
+        }
         if is_ending() {
             return;
         }
@@ -131,7 +140,7 @@ async fn hold(nodes: &Nodes, held: Held, id: u64, mut promised_until: Instant) {
         let renew = |channel| held.renew(channel, id, sequence);
         match nodes.call_any(renew).await {
             Ok(true) => {
-                promised_until = sent + TTL;
+                promised_until = sent + ttl;
                 trace::count("late renewals", 1);
             }
             Ok(false) => break,

@@ -53,20 +53,23 @@ pub async fn run(client: Client) {
         .session_id;
 
     let mut settled: Vec<Settled> = Vec::new();
+    let mut lowest_unanswered: u64 = 1;
     while !is_ending() {
-        let lowest_unanswered = settled.len() as u64 + 1;
+        let next = settled.len() as u64 + 1;
+        // The floor may stop at a transaction that has committed, as if its answer was lost.
+        lowest_unanswered = lowest_unanswered.max(next - one_of(&[0, 1]));
         let round = (0..rand::random_range(1..=3)).map(|ahead| TxnSession {
             id,
-            sequence: lowest_unanswered + ahead,
+            sequence: next + ahead,
             lowest_unanswered,
         });
-        let round = join_all(round.map(|identity| settle(&nodes, identity))).await;
-        settled.extend_from_slice(&round);
+        settled.extend(join_all(round.map(|identity| settle(&nodes, identity))).await);
 
         // If the leader changes meanwhile, a late copy is the first that the new one sees of the session.
         sleep(time_between(300.0, 1200.0)).await;
         send_late_copy(&nodes, one_of(&settled)).await;
-        send_late_copy(&nodes, one_of(&round)).await;
+        let unanswered = &settled[lowest_unanswered as usize - 1..];
+        send_late_copy(&nodes, one_of(unanswered)).await;
     }
 
     let request = CloseSessionRequest { session_id: id };

@@ -20,6 +20,8 @@ const FAILOVER: Duration = Duration::from_millis(450);
 const PULSES: Duration = Duration::from_millis(200);
 /// Less than the shortest time after which pulses are missed.
 const BEFORE_PULSES: Duration = Duration::from_millis(160);
+/// The limit of the pulses, and an election at once.
+const AFTER_PULSES: Duration = Duration::from_millis(360);
 /// How long a client waits for one write.
 const ATTEMPT: Duration = Duration::from_millis(30);
 
@@ -78,7 +80,8 @@ async fn assert_pause(voters: usize, limit: Duration, fail: fn(&Member)) {
     let former = leader().await;
     let follower = channel_to(peers_of(former)[0]);
     write_through(&follower).await;
-    sleep(PULSES).await;
+    // The failure meets the periodic checks of the followers at any moment.
+    sleep(PULSES + Duration::from_millis(rand::random_range(0..300))).await;
 
     let began = Instant::now();
     fail(former);
@@ -116,13 +119,13 @@ async fn a_killed_leader_of_five_voters_is_replaced_as_soon() {
 #[simulated]
 #[ignore = "long"]
 async fn a_leader_without_power_is_replaced_when_its_pulses_are_missed() {
-    assert_pause(3, FAILOVER, |leader| leader.cut_power(LIMIT)).await;
+    assert_pause(3, AFTER_PULSES, |leader| leader.cut_power(LIMIT)).await;
 }
 
 #[simulated]
 #[ignore = "long"]
 async fn a_leader_of_five_voters_that_is_cut_off_is_replaced_as_soon() {
-    assert_pause(5, FAILOVER, |leader| set_isolated(leader, true)).await;
+    assert_pause(5, AFTER_PULSES, |leader| set_isolated(leader, true)).await;
 }
 
 #[simulated]
@@ -133,5 +136,5 @@ async fn a_leader_that_sends_but_receives_nothing_is_replaced_as_soon() {
             kernel::call(|kernel| kernel.link(peer.machine, leader.machine).cuts = 1);
         }
     };
-    assert_pause(3, FAILOVER, deafen).await;
+    assert_pause(3, AFTER_PULSES, deafen).await;
 }

@@ -73,7 +73,18 @@ async fn among_changes_of_leader(changes: usize, load: impl Future<Output = ()>)
 #[ignore = "long"]
 async fn leases_and_sessions_that_are_renewed_late_survive_many_leaders() {
     start_with_limits(&[("leases.adopted", 1)]).await;
-    among_changes_of_leader(24, holders::run()).await;
+    let change = async {
+        for _ in 0..3 {
+            for _ in 0..7 {
+                change_leader().await;
+            }
+            // This leader has inherited long idle times, and outlasts the renewals that end them.
+            sleep(Duration::from_secs(7)).await;
+        }
+        cluster().is_ending.store(true, Ordering::Relaxed);
+    };
+    tokio::join!(holders::run(), change);
+    close().await;
 }
 
 /// The number of leases, etcd's leases and sessions.
@@ -102,7 +113,9 @@ async fn abandoned_leases_and_sessions_end_although_no_leader_outlasts_them() {
     const MOST_LEADERS: usize = 24;
     start_with_limits(&[("leases.adopted", 1), ("leases.marks", 1)]).await;
     for held in [Held::ALL, Held::ALL].concat() {
-        held.grant(channel_to(leader().await)).await.unwrap();
+        held.grant(channel_to(leader().await), holders::SHORT_TTL)
+            .await
+            .unwrap();
     }
     let mut left = count_held().await;
     assert_eq!(left, [2; 3]);

@@ -36,7 +36,7 @@ use self::writes::{Lease, Write};
 use super::nodes::{Nodes, any_address};
 use super::{PATIENCE, insist, is_ending};
 use crate::cluster::{cluster, wait_until};
-use crate::plan::{Extra, time_between};
+use crate::plan::{Extra, one_of, time_between};
 use crate::trace::require;
 
 /// The revision of an empty database.
@@ -201,7 +201,9 @@ impl Load {
             let address = any_address();
             // Among faults, a call may get no answer.
             if self.has_history {
-                let _ = self.write_anything(&address).await;
+                // The revisions of a burst share a frame, so a node reads them together.
+                let burst = 0..one_of(&[1, 1, 1, 3]);
+                join_all(burst.map(|_| self.write_anything(&address))).await;
             } else {
                 let _ = self.put(&address).await;
             }

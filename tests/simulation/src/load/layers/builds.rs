@@ -53,12 +53,16 @@ fn put(key: String, serial: u32) -> Op {
 }
 
 /// Writes the document with this serial number under one of its keys, and deletes the other.
-fn rewrite(txn: Txn, serial: u32) -> Txn {
+fn rewrite(mut txn: Txn, serial: u32) -> Txn {
     let mut keys = [format!("a{serial:02}"), format!("b{serial:02}")];
     if rand::random_bool(0.3) {
         keys.reverse();
     }
     let [key, other] = keys;
+    if rand::random() {
+        // Then even an entry that stays is removed and added.
+        txn = txn.then(Op::delete(TREE, &key));
+    }
     txn.then(Op::delete(TREE, other)).then(put(key, serial))
 }
 
