@@ -70,8 +70,9 @@ impl History {
     fn check_backups(&mut self, health: &HealthResponse) {
         let restorable = &health.databases[0].restorable;
         let ranges = restorable.first().map_or(&[][..], |one| &one.ranges);
-        let [range] = ranges else {
-            fail(format!("the backups are not one range: {restorable:?}"));
+        // A listing beside an expiry may still find the beginning of an older chain.
+        let ([range] | [_, range]) = ranges else {
+            fail(format!("the backups have gaps: {restorable:?}"));
         };
         let oldest = Duration::from_micros(range.from_micros);
         let newest = Duration::from_micros(range.until_micros);
@@ -82,6 +83,7 @@ impl History {
             "the backups reach back only {}",
             in_days(reach)
         );
+        let reach = date() - Duration::from_micros(ranges[0].from_micros);
         require!(
             !is_overdue(reach, BACKUPS_KEPT + CHAIN_LENGTH),
             "the backups still reach back {}",
