@@ -57,7 +57,7 @@ const DEFAULT_LOG: &str = "info,openraft=error";
 const SEED_WITH_LAYERS: u64 = 10;
 
 /// The fail points that the simulation is known to find.
-const PLANTED_BUGS: [&str; 38] = [
+const PLANTED_BUGS: [&str; 41] = [
     "acknowledge_before_sync",
     "vote_not_synced",
     "enable_leader_restore",
@@ -81,6 +81,8 @@ const PLANTED_BUGS: [&str; 38] = [
     "sessions.stored_floor_ignored",
     "copies.unlisted_displaced",
     "copies.deleted_by_any_catalog",
+    "copies.opening_not_noted",
+    "copies.drop_record_ignored",
     "refill.before_quorum_applies",
     "rollback.short_wait",
     "rollback.refusal_forgotten",
@@ -92,6 +94,7 @@ const PLANTED_BUGS: [&str; 38] = [
     "relay.no_chain_check",
     "relay.log_end_not_saved",
     "relay.database_not_saved",
+    "relay.namesake_ends_fence",
     "routes.forwarder_trusted",
     "routes.incarnations_mix",
     "sites.converted_without_saving",

@@ -138,7 +138,7 @@ async fn check(writer: &Writer, claim: &Restorable, point: RestorePoint, content
 }
 
 /// The chain value covers all entries, so the state of a clone fails here.
-fn check_history(what: &str, writer: &Writer, restored: &Position) {
+pub(super) fn check_history(what: &str, writer: &Writer, restored: &Position) {
     let Some(last) = restored.log_id() else {
         return;
     };

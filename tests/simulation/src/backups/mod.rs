@@ -10,12 +10,14 @@
 //! | `clone` | a copy of the first node that runs beside the cluster |
 //! | `harm` | the faults of the location |
 //! | `rewind` | returns a database to an earlier moment, and undoes that |
+//! | `uncommitted` | backups of a leader whose last entries will be discarded |
 //! | `writer` | the client of one database, which knows when each write happened |
 
 mod claims;
 mod clone;
 mod harm;
 mod rewind;
+mod uncommitted;
 mod writer;
 
 use std::time::Duration;
@@ -65,6 +67,7 @@ impl Theme {
 /// Fits a plan to the theme of its seed.
 pub fn adapt(mut plan: Plan, seed: u64) -> Plan {
     let theme = Theme::of(seed);
+    plan.takes_backups = true;
     if theme.has_clone() {
         plan.voters = 1;
     }
@@ -109,7 +112,12 @@ pub async fn run(seed: u64) {
                 Box::pin(rewind::run(&operator)).await;
             }
         };
-        tokio::join!(harming, cloning, operating, rewinding);
+        let deposing = async {
+            if theme != Theme::Growth {
+                Box::pin(uncommitted::run(&writers[0])).await;
+            }
+        };
+        tokio::join!(harming, cloning, operating, rewinding, deposing);
     };
     let writing =
         futures::future::select_all(writers.iter().map(|one| Box::pin(one.keep_writing())));

@@ -37,6 +37,8 @@ pub struct DiskFaults {
     /// What each sync takes in addition.
     pub sync_delay: Duration,
     pub hangs: bool,
+    /// Whether only the syncs in the journal of `default` hang.
+    pub default_journal_hangs: bool,
     /// The most bytes that all files may have.
     pub space_limit: Option<u64>,
     pub trap: Option<Trap>,
@@ -58,6 +60,13 @@ pub struct Trap {
     pub calls: u32,
     /// The time from the next call to the power cut. With zero, the call does not happen.
     pub delay: Duration,
+}
+
+impl DiskFaults {
+    fn hangs_at(&self, path: &Path) -> bool {
+        let is_affected = || has_component(path, "journal") && !has_component(path, named::FOLDER);
+        self.hangs || (self.default_journal_hangs && is_affected())
+    }
 }
 
 impl Trap {
@@ -113,15 +122,15 @@ impl Member {
         let delay = self.state().disk_faults.sync_delay;
         let began = kernel::now();
         std::thread::sleep(usual + delay);
-        self.wait_while_disk_hangs(began);
+        self.wait_while_disk_hangs(began, path);
         self.before_change(path);
     }
 
     /// Also records whether the sync has taken so long that the node may stop.
-    fn wait_while_disk_hangs(&self, sync_began: Duration) {
+    fn wait_while_disk_hangs(&self, sync_began: Duration, path: &Path) {
         let longest_election_ms = 2 * u64::from(cluster().plan.election_timeout_ms);
         let may_stop_at = sync_began + Duration::from_millis(longest_election_ms) * STOP_AFTER;
-        while self.state().disk_faults.hangs {
+        while self.state().disk_faults.hangs_at(path) {
             std::thread::sleep(HANG_POLL);
             if kernel::now() > may_stop_at {
                 self.state().process_had_long_hang = true;

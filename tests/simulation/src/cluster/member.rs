@@ -65,6 +65,8 @@ pub struct State {
     pub is_founder: bool,
     /// Set if its first start is that of a replica.
     pub replica_flags: Option<String>,
+    /// The name of its node, if that is not the name of the machine.
+    pub alias: Option<String>,
     /// Whether its next process has the layer of `tickets`.
     pub is_upgraded: bool,
     /// Whether its next process scrubs everything within seconds.
@@ -137,6 +139,7 @@ impl Member {
             renames: Vec::new(),
             is_founder: false,
             replica_flags: None,
+            alias: None,
             is_upgraded: !plan.upgrades_layers && !plan.has_replicas && !plan.has_databases,
             scrubs_fast: plan.damages_files() && !plan.has_databases,
             is_asked_to_stop: false,
@@ -334,7 +337,13 @@ impl Member {
         } else {
             format!("--join={}", Self::ways_in().join(","))
         };
-        let scrub_pass_s = if self.state().scrubs_fast { 2 } else { 30 };
+        let alias = self.state().alias.clone();
+        let idle_s = plan.limits.idle_s;
+        let open_databases = plan.limits.open_databases;
+        let mut scrub_pass_s = plan.limits.scrub_pass_s;
+        if self.state().scrubs_fast {
+            scrub_pass_s = 2;
+        }
         // Before version 5, the history then changes its format when this node first leads.
         let deltas = if rand::random() { "--etcd-deltas" } else { "" };
         let for_routes = if plan.has_databases && !plan.has_replicas {
@@ -348,9 +357,10 @@ impl Member {
         let flags = format!(
             "--dir={} --name={} --listen={} {entry} --etcd --workers={} --election-timeout-ms={} \
              --scrub-pass-s={scrub_pass_s} --memory-mib={} --reserve-mib=2 --space-low-mib=1 \
-             --space-high-mib=2 --database-idle-s=1 --etcd-progress-ms={} {deltas} {for_routes} {}",
+             --space-high-mib=2 --database-idle-s={idle_s} --open-databases={open_databases} \
+             --etcd-progress-ms={} {deltas} {for_routes} {}",
             directory().display(),
-            self.name,
+            alias.as_ref().unwrap_or(&self.name),
             self.address(),
             plan.workers,
             plan.election_timeout_ms,

@@ -13,12 +13,16 @@
 //! | `ledger` | the rules that hold between all nodes at all times |
 //! | `named` | the same for the catalog and the named databases |
 //! | `last_copy` | no node gives up the last or the newest copy of a named database |
-//! | `roles` | the same for changes of role and forced promotions |
+//! | `chores` | sees the work that a named database does by itself |
+//! | `roles` | the rules for changes of role and forced promotions |
+//! | `fences` | a promoted site fences each old member |
 //! | `steps` | power cuts after the steps of a copy |
 //! | `waiting` | the operator of a node whose log has an uncertain end |
 //! | `tickets` | a layer that nodes gain in a rolling upgrade |
 
+pub mod chores;
 mod disk;
+pub mod fences;
 pub mod last_copy;
 mod ledger;
 mod member;

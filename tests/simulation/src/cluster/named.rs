@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use super::ledger::Ledger;
 use super::probe::{POLL, report_entries};
 use super::waiting::Waiting;
-use super::{Member, cluster, directory, roles};
+use super::{Member, chores, cluster, directory, roles};
 use crate::kernel;
 use crate::trace::{self, require};
 
@@ -42,8 +42,9 @@ pub struct Register {
     /// The ids whose entries are gone.
     deleted: BTreeSet<String>,
     cluster_ids: BTreeMap<String, String>,
-    /// The cluster ids of groups that a recovery has ended. An entry has one until the adoption.
-    pub replaced_groups: BTreeSet<String>,
+    /// By id, the cluster id of the group that a recovery has ended. The entry has it until the
+    /// adoption.
+    pub replaced_groups: BTreeMap<String, String>,
     ledgers: BTreeMap<History, Arc<Mutex<Ledger>>>,
     /// The last report of each copy, by its node and its id.
     copies: BTreeMap<(String, String), String>,
@@ -168,7 +169,7 @@ impl Register {
             "{label} is back after its deletion"
         );
         if let Some(founding) = &entry.founding {
-            let awaits_adoption = self.replaced_groups.contains(&founding.cluster_id)
+            let awaits_adoption = self.replaced_groups.get(&entry.id) == Some(&founding.cluster_id)
                 && (before.founding.is_none() || before.founding == entry.founding);
             if !awaits_adoption {
                 self.has_cluster_id(&entry.id, &founding.cluster_id);
@@ -267,6 +268,46 @@ pub fn check_folders(member: &Member, disk: &SimDisk) {
     }
 }
 
+/// After a restart, a node's catalog may be older than what its copy has promised. The copy must not
+/// open by such a catalog.
+pub(super) fn check_opening(member: &Member, named: &Named, copy: &Database) {
+    let Some(databases) = copy.host.named() else {
+        return;
+    };
+    let own_catalog = databases.store().applied();
+    let Some(own) = own_catalog.get(&named.id) else {
+        return;
+    };
+    let (newest, is_faulty) = {
+        let register = cluster().register.lock();
+        let is_faulty = register.faulty.as_ref() == Some(&named.id);
+        (register.catalog.get(&named.id).cloned(), is_faulty)
+    };
+    // The drops of two sites cannot be compared, and damage may take the record of one.
+    if cluster().plan.has_replicas || is_faulty || member.state().rotten_copies.contains(&named.id)
+    {
+        return;
+    }
+
+    let who = format!("{} on {}", label(&named.name, &named.id), member.name);
+    let holder = newest.as_ref().and_then(|entry| entry.holder(&member.name));
+    let confirmed_drops = holder.map_or(0, |holder| holder.confirmed_drops);
+    require!(
+        own.drops >= confirmed_drops,
+        "{who} has confirmed drop {confirmed_drops}, and opens by a catalog that lacks it"
+    );
+    let disk = member.state().disk.clone();
+    for file in disk.list_dir(&folder_of(&named.id)).unwrap_or_default() {
+        let number = file.strip_prefix("incarnation-").map(str::parse::<u64>);
+        if let Some(Ok(entered)) = number {
+            require!(
+                own.incarnation >= entered,
+                "{who} has entered incarnation {entered}, and opens by a catalog that lacks it"
+            );
+        }
+    }
+}
+
 /// The probe's task in an open copy.
 pub(super) async fn report_copy(member: &'static Member, named: Named, node: Node) -> ! {
     let who = format!("{} on {}", label(&named.name, &named.id), member.name);
@@ -278,7 +319,7 @@ pub(super) async fn report_copy(member: &'static Member, named: Named, node: Nod
             "{who} opens after its deletion"
         );
         // Until a holder has applied the adoption, it may open its copy of the former group.
-        if !register.replaced_groups.contains(&cluster_id) {
+        if register.replaced_groups.get(&named.id) != Some(&cluster_id) {
             register.has_cluster_id(&named.id, &cluster_id);
         }
     }
@@ -306,6 +347,7 @@ pub(super) async fn report_copy(member: &'static Member, named: Named, node: Nod
         let status = node.status();
         waiting.observe(member, &status.state);
         record_copy(member, &named.id, &node, &status);
+        chores::report(&named.id, node.engine());
         crate::rollback::report(member, &node);
         tokio::select! {
             Ok(()) = leadership.changed() => {}

@@ -68,6 +68,7 @@ impl Feature for Probe {
         tasks: &mut Running,
     ) -> Result<(), Failure> {
         if let Some(which) = database.config.named.clone() {
+            named::check_opening(self.member, &which, database);
             tasks.run(named::report_copy(
                 self.member,
                 which,

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use calamus_engine::replica::Engine;
 use calamus_proto::era_of;
-use calamus_proto::v1::NodeStatus;
+use calamus_proto::v1::{NodeStatus, Standby};
 use calamus_replication::Node;
 use parking_lot::Mutex;
 
 use super::ledger::Ledger;
-use super::{Member, cluster};
+use super::{Member, cluster, fences};
 use crate::kernel::{self, ProcessId};
 use crate::trace::require;
 
@@ -24,6 +24,8 @@ pub struct Role {
     pub ancestors: Vec<u64>,
     /// For each timeline, the last txn id that the node has ever had both applied and durable.
     pub held: BTreeMap<u64, u64>,
+    /// The nodes that a member must still fence.
+    pub duties: Vec<Standby>,
 }
 
 static ROLES: Mutex<BTreeMap<String, Role>> = Mutex::new(BTreeMap::new());
@@ -77,6 +79,7 @@ pub(super) fn report(member: &Member, node: &Node) {
         timeline: engine.timeline().0,
         ancestors: forks.iter().map(|fork| fork.forked_from.0).collect(),
         held: BTreeMap::new(),
+        duties: fences::report(member, node),
     };
     let has_lost_files = {
         let state = member.state();

@@ -68,6 +68,25 @@ impl Caller {
         Ok(database_in(response.header.as_ref()))
     }
 
+    /// Makes the node open its copy, whichever database that is.
+    pub async fn touch(&self) -> Result<(), Status> {
+        let request = RangeRequest {
+            key: "any".into(),
+            ..RangeRequest::default()
+        };
+        self.kv().range(request).await.map(drop)
+    }
+
+    /// Takes a lease for a whole number of seconds.
+    pub async fn grant(&self, ttl: Duration) -> Result<(), Status> {
+        let mut leases = LeaseClient::with_origin(self.channel.clone(), self.origin.clone());
+        let request = LeaseGrantRequest {
+            ttl: ttl.as_secs().cast_signed(),
+            id: 0,
+        };
+        leases.lease_grant(request).await.map(drop)
+    }
+
     /// Returns the database that has answered, and all its keys.
     pub async fn read(&self) -> Result<(Arc<Entry>, BTreeSet<String>), Status> {
         let request = RangeRequest {

@@ -3,7 +3,8 @@
 //! 1. The operator works, among faults and power cuts after chosen steps.
 //! 2. If a chosen step has not had its power cut yet, a further database passes through all steps.
 //! 3. The folders of one database may be full, hung or damaged, and the others must keep committing.
-//! 4. Every entry must settle, and every copy must close. The copies must then be equal.
+//! 4. Every entry must settle, and every copy must close. One database then gets work that it must
+//!    do without a call. In the end, the copies must be equal.
 //!
 //! In the others, a disaster interrupts the first phase.
 //!
@@ -17,21 +18,25 @@
 //! | `rollback` | a folder or a machine that returns to an earlier image |
 //! | `callers` | clients that know only a name or a port |
 //! | `misled` | new clients that reach a name's former database |
-//! | `lag` | nodes whose catalog grows old during a command |
+//! | `unattended` | work that a closed database must do by itself |
+//! | `lag` | nodes whose catalog grows old during a command, or goes back in a restart |
 //! | `lease` | a tenant's lease |
+//! | `lifetime` | a tenant's key that expires after the run |
 //! | `tenant` | the client of one database, and the promises that it checks |
 
 pub mod callers;
 pub mod disaster;
 mod isolation;
-mod lag;
+pub mod lag;
 mod lease;
+mod lifetime;
 mod misled;
 mod operator;
 mod recovery;
 pub mod renewal;
 mod rollback;
 mod tenant;
+pub mod unattended;
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -158,6 +163,10 @@ pub async fn run(seed: u64) {
         tenant.check_history();
     }
     let ids: Vec<&str> = tenants.iter().map(|tenant| tenant.id.as_str()).collect();
+    wait_until_at_rest(&ids, PATIENCE).await;
+    Box::pin(unattended::run(&tenants[0], seed)).await;
+    tenants[0].check_lifetime().await;
+    settle(&tenants).await;
     wait_until_at_rest(&ids, PATIENCE).await;
 }
 
@@ -298,10 +307,11 @@ fn is_closed(id: &str) -> bool {
 struct Note {
     /// It is 0 until the copy has closed in an orderly way.
     due_micros: u64,
+    closed_micros: u64,
     lagging: Vec<String>,
 }
 
-/// Whether a holder must still open its copy, after a crash or for a holder that lags.
+/// Whether a holder must still open its copy, after a crash, for its work, or for a holder that lags.
 fn opens_again(id: &str) -> bool {
     let entry = entry_of(id);
     for member in holders_of(&entry) {
@@ -309,7 +319,7 @@ fn opens_again(id: &str) -> bool {
         let stored = small_file::read_json::<Note>(&disk, &folder_of(id), "note");
         let note = stored.ok().flatten().unwrap_or_default();
         let holder_lags = note.lagging.iter().any(|name| entry.holder(name).is_some());
-        if note.due_micros == 0 || holder_lags {
+        if note.due_micros <= note.closed_micros || holder_lags {
             return true;
         }
     }

@@ -76,7 +76,8 @@ impl Operator {
         let both = async {
             tokio::join!(moving, dropping);
         };
-        tenant.call_during(both).await;
+        let with_restart = lag::restart_during(&tenant.id, self.home(), both);
+        tenant.call_during(with_restart).await;
         tenant.come_to_rest().await;
         tenant
     }

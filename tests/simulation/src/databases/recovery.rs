@@ -57,7 +57,8 @@ pub(super) fn recover_copies(member: &Member) -> Vec<Recovered> {
             })
             .unwrap_or_else(|error| fail(format!("cannot recover {}: {error}", copy.id)));
         let replaced = report.identity.cluster_id.to_string();
-        cluster().register.lock().replaced_groups.insert(replaced);
+        let mut register = cluster().register.lock();
+        register.replaced_groups.insert(copy.id.clone(), replaced);
         let cluster_id = done.identity.cluster_id.to_string();
         recovered.push(Recovered {
             id: copy.id,

@@ -21,6 +21,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::lease::Lease;
+use super::lifetime::LastingKey;
 use super::{PATIENCE, fail, insist};
 use crate::cluster::named::{catalog, label};
 use crate::cluster::{Member, cluster, wait_until};
@@ -30,8 +31,6 @@ use crate::trace::{self, require};
 const TREE: &str = "list";
 const LIST: Key = Key(0);
 const DEADLINE: Duration = Duration::from_millis(1500);
-/// With `--database-idle-s 1`, the copies close this long after the last call.
-const CLOSES_AFTER: Duration = Duration::from_millis(2500);
 
 pub struct Tenant {
     pub id: String,
@@ -39,9 +38,11 @@ pub struct Tenant {
     pub is_dropped: Cell<bool>,
     pub name: String,
     pub cluster_id: String,
-    client: Client,
+    pub client: Client,
     /// Only some tenants have one, because it keeps their database open.
     lease: Option<Lease>,
+    /// A database with one closes only while `default` has a quorum.
+    lasting_key: Option<LastingKey>,
     calls: Cell<u32>,
     acknowledged: RefCell<Vec<Element>>,
     history: Recorder<TransactionCall>,
@@ -100,10 +101,11 @@ async fn current_nodes() -> Vec<String> {
 
 /// A pause that ends just before the copies close, or while they do, or just after.
 fn pause_until_closing() -> Duration {
+    let closes_after = cluster().plan.limits.closes_after();
     if rand::random_bool(0.3) {
-        CLOSES_AFTER - time_between(1.0, 100.0)
+        closes_after - time_between(1.0, 100.0)
     } else {
-        CLOSES_AFTER + time_between(1.0, 600.0)
+        closes_after + time_between(1.0, 600.0)
     }
 }
 
@@ -116,6 +118,7 @@ impl Tenant {
             name: database.name,
             cluster_id: database.cluster_id,
             lease: rand::random_bool(0.3).then(Lease::default),
+            lasting_key: rand::random_bool(0.4).then(LastingKey::default),
             calls: Cell::new(0),
             acknowledged: RefCell::default(),
             history: Recorder::new(Clock::new()),
@@ -134,6 +137,13 @@ impl Tenant {
             let _ = Box::pin(self.call(appends)).await;
         };
         tokio::join!(call(true), call(rand::random()));
+    }
+
+    /// Makes a call that may fail, if the tenant has a key that outlives the run.
+    pub async fn check_lifetime(&self) {
+        if let Some(key) = &self.lasting_key {
+            Box::pin(key.keep(&self.client)).await;
+        }
     }
 
     /// Writes until one write is acknowledged.
@@ -170,6 +180,9 @@ impl Tenant {
                 self.burst().await;
                 if let Some(lease) = &self.lease {
                     Box::pin(lease.keep(&self.client)).await;
+                }
+                if rand::random_bool(0.4) {
+                    self.check_lifetime().await;
                 }
                 let pause = if rand::random_bool(0.1) {
                     pause_until_closing()

@@ -4,6 +4,7 @@
 //! another (Groce and others, "Swarm Testing", ISSTA 2012).
 
 mod limits;
+mod node;
 
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use clap::ValueEnum;
 use rand::seq::IndexedRandom;
 
 pub use self::limits::Lowered;
+pub use self::node::Limits;
 
 const KIB: u64 = 1 << 10;
 
@@ -55,6 +57,7 @@ pub struct Plan {
     pub rolls_back: bool,
     pub has_replicas: bool,
     pub has_databases: bool,
+    pub limits: Limits,
     /// The configuration file with a backup schedule, if the nodes have one.
     pub schedule: Option<&'static str>,
     /// Whether clients use indexes, text, counters and series.
@@ -239,6 +242,7 @@ impl Plan {
             rolls_back: false,
             has_replicas: false,
             has_databases: false,
+            limits: Limits::default(),
             schedule: None,
             uses_layers: false,
             extras: Vec::new(),
@@ -324,6 +328,7 @@ impl Plan {
             takes_backups: false,
             upgrades_layers: false,
             has_replicas: true,
+            limits: Limits::draw(4),
             ..self
         }
     }
@@ -351,6 +356,7 @@ impl Plan {
             takes_backups: false,
             upgrades_layers: false,
             has_databases: true,
+            limits: Limits::draw(3),
             uses_layers: false,
             ..self
         }
@@ -364,11 +370,13 @@ impl Plan {
         let files = [
             concat!(env!("CARGO_MANIFEST_DIR"), "/schedules/short-chains.toml"),
             concat!(env!("CARGO_MANIFEST_DIR"), "/schedules/one-chain.toml"),
+            concat!(env!("CARGO_MANIFEST_DIR"), "/schedules/rare-backups.toml"),
         ];
         Plan {
             voters: one_of(&[1, 3]),
             longest_pause_between_faults: time_between(3000.0, 9000.0),
             time_with_faults: time_between(20_000.0, 35_000.0),
+            limits: Limits::draw(5),
             schedule: Some(one_of(&files)),
             ..plan
         }

@@ -2,16 +2,20 @@
 //!
 //! Each has three voters, unless it says otherwise, and only the faults that it causes itself.
 
+mod backups;
+mod closed;
 mod disk;
 mod elections;
 mod etcd;
 mod failover;
+mod fences;
 mod health;
 mod heirs;
 mod hung_copies;
 mod inheritance;
 mod last_copy;
 mod leases;
+mod old_catalog;
 mod progress;
 mod reads;
 mod rollback;

@@ -4,6 +4,7 @@
 //! | file | job |
 //! | --- | --- |
 //! | `story` | what happens to the sites, and in which order |
+//! | `changes` | what happens to a promoted site before the old one returns |
 //! | `databases` | with `--databases`: their clients, and what must become of their writes |
 //! | `copies` | what one node reports of a named database |
 //! | `operator` | the commands `standby switch` and `standby promote` |
@@ -11,6 +12,7 @@
 //! | `rescue` | finds lost writes in the directories, as the manual says |
 //! | `settle` | waits until each node follows one history, or keeps its database |
 
+pub mod changes;
 pub mod copies;
 pub mod databases;
 pub mod operator;
@@ -51,6 +53,7 @@ struct Layout {
     /// Empty unless the story has two promotions.
     second: Nodes,
     plain: Nodes,
+    unused: Nodes,
 }
 
 pub fn addresses(nodes: Nodes) -> Vec<String> {
@@ -59,9 +62,11 @@ pub fn addresses(nodes: Nodes) -> Vec<String> {
 
 /// Starts each node as a replica of `sources`, with further flags.
 pub fn start_replicas(nodes: Nodes, sources: &[String], flags: &str) {
+    let sources = sources.join(",");
+    let feeds = cluster().plan.limits.feeds;
     for node in nodes {
         let mut state = node.state();
-        state.replica_flags = Some(format!("--replica-of={} {flags}", sources.join(",")));
+        state.replica_flags = Some(format!("--replica-of={sources} --feeds={feeds} {flags}"));
         state.serves = true;
     }
 }
@@ -76,12 +81,13 @@ impl Layout {
             0
         };
         let (second, rest) = rest.split_at(second_size);
-        let plain = &rest[..one_of(&[1, 1, 1, 2, 3]).min(rest.len())];
+        let (plain, unused) = rest.split_at(one_of(&[1, 1, 1, 2, 3]).min(rest.len()));
         Layout {
             old,
             first,
             second,
             plain,
+            unused,
         }
     }
 
@@ -116,7 +122,7 @@ impl Layout {
 }
 
 pub async fn run(seed: u64) {
-    let story = Story::draw();
+    let story = Story::draw(seed);
     let layout = Layout::draw(story);
     let mut databases = None;
     if cluster().plan.has_databases {
@@ -163,6 +169,9 @@ pub async fn run(seed: u64) {
         story::complete_the_winner(layout).await;
     }
     settle().await;
+    if story.promotions() == 1 {
+        changes::wait_until_all_have_answered(layout.old).await;
+    }
 
     trace::note("PHASE the loads end");
     cluster().is_ending.store(true, Ordering::Relaxed);

@@ -7,8 +7,8 @@ use tokio::time::{sleep, timeout};
 use super::operator::{promote, switch};
 use super::outages::{Partition, power_off, power_on};
 use super::settle::wait_for_one_history;
-use super::{Layout, Nodes, addresses};
-use crate::cluster::{Member, cluster, wait_until};
+use super::{Layout, Nodes, addresses, changes};
+use crate::cluster::{Member, cluster, fences, wait_until};
 use crate::load::replicas;
 use crate::plan::{one_of, time_between};
 use crate::trace;
@@ -30,7 +30,19 @@ pub enum Story {
 }
 
 impl Story {
-    pub fn draw() -> Story {
+    const IN_TURN: [Story; 9] = [
+        Story::OnlyFaults,
+        Story::Promotion,
+        Story::RivalPromotions,
+        Story::Switch,
+        Story::Promotion,
+        Story::SuccessivePromotions,
+        Story::SwitchAndBack,
+        Story::Promotion,
+        Story::RivalPromotions,
+    ];
+
+    pub fn draw(seed: u64) -> Story {
         // The loss of a site on top of a node's files would be more than any copy can make up for.
         if cluster().plan.damages_files() {
             return Story::OnlyFaults;
@@ -38,16 +50,7 @@ impl Story {
         if cluster().plan.has_databases && rand::random_bool(0.4) {
             return one_of(&[Story::PromotionAndBack, Story::LossDuringSwitch]);
         }
-        one_of(&[
-            Story::OnlyFaults,
-            Story::Switch,
-            Story::SwitchAndBack,
-            Story::Promotion,
-            Story::Promotion,
-            Story::SuccessivePromotions,
-            Story::RivalPromotions,
-            Story::RivalPromotions,
-        ])
+        Story::IN_TURN[seed as usize % Story::IN_TURN.len()]
     }
 
     pub fn promotions(self) -> usize {
@@ -102,6 +105,10 @@ impl Story {
         let Layout {
             old, first, second, ..
         } = layout;
+        // A switch may have taken some of them out of the membership.
+        if self != Story::LossDuringSwitch {
+            fences::expect(old);
+        }
         let mut partitions = Vec::new();
         if self == Story::RivalPromotions {
             partitions.push(Partition::between(first, second));
@@ -121,6 +128,9 @@ impl Story {
         writers.spawn(write_once_promoted(first));
         if second.is_empty() {
             promote(first).await;
+            if self != Story::LossDuringSwitch {
+                Box::pin(changes::make(layout)).await;
+            }
         } else {
             writers.spawn(write_once_promoted(second));
             promote_until_lost(first).await;
@@ -141,14 +151,15 @@ impl Story {
     }
 }
 
-/// Writes more than a small journal retains.
+/// Writes more than a small journal retains. The larger values exceed one read of the relay.
 async fn write_much(site: Nodes) {
     let Ok(client) = Client::connect(addresses(site), Options::default()).await else {
         return;
     };
     trace::count("bulk loads on a site that is cut off", 1);
-    for _ in 0..12 {
-        let mut value = vec![0_u8; 50_000];
+    let value_bytes = one_of(&[50_000, 100_000, 300_000]);
+    for _ in 0..600_000 / value_bytes {
+        let mut value = vec![0_u8; value_bytes];
         rand::fill(value.as_mut_slice());
         let _ = client.tree("churn").put("bulk", value).await;
         sleep(time_between(20.0, 100.0)).await;
