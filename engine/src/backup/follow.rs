@@ -48,6 +48,8 @@ pub struct Follower<'f> {
     full_bytes: u64,
     /// The stored size of the chain's sealed increments.
     increment_bytes: u64,
+    /// The first error. It may have lost frames that the increment's manifest would still claim.
+    failure: Option<BackupError>,
 }
 
 /// The result of [`Follower::step`]. Exhaustive, because the caller must handle each case.
@@ -96,6 +98,7 @@ impl Backups {
             full_bytes: chain.full().stored_bytes,
             increment_bytes: chain.increment_bytes(),
             parent,
+            failure: None,
         }))
     }
 }
@@ -106,12 +109,28 @@ impl<'f> Follower<'f> {
     ///
     /// # Errors
     /// [`BackupError::Taken`] if another writer uses the store. Also fails if the node or the store
-    /// does. After an error the follower is unusable, and the next backup picks up the unsaved
-    /// frames.
+    /// does. After an error, each later call returns the same one, and the next backup picks up
+    /// the unsaved frames.
     pub fn step(&mut self, timeout: Duration) -> Result<Followed, BackupError> {
+        self.unless_failed(|follower| follower.take_step(timeout))
+    }
+
+    fn unless_failed<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, BackupError>,
+    ) -> Result<T, BackupError> {
+        if let Some(failure) = &self.failure {
+            return Err(failure.clone());
+        }
+        let result = work(self);
+        self.failure = result.as_ref().err().cloned();
+        result
+    }
+
+    fn take_step(&mut self, timeout: Duration) -> Result<Followed, BackupError> {
         let growing_bytes = self.growing.as_ref().map_or(0, BackupWriter::stored_bytes);
         if self.increment_bytes + growing_bytes > self.full_bytes / 2 {
-            self.end()?;
+            self.seal_increment()?;
             let increment_bytes = self.increment_bytes;
             let full_bytes = self.full_bytes;
             return Ok(Followed::FullDue(WhyFull::ChainIsLong {
@@ -138,7 +157,7 @@ impl<'f> Follower<'f> {
             }
             TailNext::TimedOut => self.as_of_micros = asked_micros,
             TailNext::Closed => {
-                self.end()?;
+                self.seal_increment()?;
                 return Ok(Followed::Closed);
             }
         }
@@ -149,7 +168,7 @@ impl<'f> Follower<'f> {
         }
         let manifest = self.save()?;
         if manifest.parts.len() >= MAX_PARTS {
-            self.end()?;
+            self.seal_increment()?;
         }
         Ok(Followed::Saved(manifest.end))
     }
@@ -159,6 +178,10 @@ impl<'f> Follower<'f> {
     /// # Errors
     /// See [`Self::step`].
     pub fn end(&mut self) -> Result<(), BackupError> {
+        self.unless_failed(Self::seal_increment)
+    }
+
+    fn seal_increment(&mut self) -> Result<(), BackupError> {
         if self.due.is_some() {
             self.save()?;
         }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use calamus_disk::{Disk, SimDisk};
@@ -10,6 +11,7 @@ use super::rig_test::{
     BackupWorkload, MapStore, TestClock, engine_options, ignore_progress, new_engine, node,
     restore_options, small, trees_of,
 };
+use super::store::{ObjectInfo, ObjectWriter, StoreError};
 use super::{BackupError, BackupOptions, BackupStore, Backups, Followed, WhyFull};
 use crate::engine::Engine;
 
@@ -207,4 +209,64 @@ fn closing_the_engine_archives_all_commits_and_seals_the_backup() {
     let catalog = rig.backups.list().expect("readable");
     assert!(catalog.chains[0].newest().manifest.sealed);
     assert!(restored(&rig, "/end").0 == rig.workload.now().trees);
+}
+
+/// Fails to create an object once, when it is told to.
+struct FailingStore {
+    behind: Arc<MapStore>,
+    fails_next: AtomicBool,
+}
+
+impl BackupStore for FailingStore {
+    fn create(&self, name: &str) -> Result<Box<dyn ObjectWriter>, StoreError> {
+        if self.fails_next.swap(false, Ordering::Relaxed) {
+            return Err(StoreError::Other {
+                operation: "create",
+                name: name.to_owned(),
+                message: "the bucket is down".to_owned(),
+            });
+        }
+        self.behind.create(name)
+    }
+
+    fn put(&self, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
+        self.behind.put(name, bytes)
+    }
+
+    fn read(&self, name: &str, offset: u64, length: usize) -> Result<Vec<u8>, StoreError> {
+        self.behind.read(name, offset, length)
+    }
+
+    fn list(&self, prefix: &str) -> Result<Vec<ObjectInfo>, StoreError> {
+        self.behind.list(prefix)
+    }
+
+    fn delete(&self, name: &str) -> Result<(), StoreError> {
+        self.behind.delete(name)
+    }
+}
+
+#[test]
+fn a_follower_repeats_its_first_error_and_the_next_backup_has_its_frames() {
+    let mut rig = rig();
+    let store = Arc::new(FailingStore {
+        behind: rig.store.clone(),
+        fails_next: AtomicBool::new(false),
+    });
+    let backups = Backups::with(store.clone(), Arc::new(rig.time.clone()), small());
+    let follower = backups.follow(&rig.workload.engine, EVERY).unwrap();
+    let mut follower = follower.expect("an increment can follow");
+    rig.workload.change(1, &rig.time);
+
+    store.fails_next.store(true, Ordering::Relaxed);
+    let first = follower.step(NO_WAIT).and_then(|_| follower.end());
+    let first = first.unwrap_err().to_string();
+    assert!(first.contains("the bucket is down"), "{first}");
+    assert_eq!(follower.end().unwrap_err().to_string(), first);
+    assert_eq!(follower.step(NO_WAIT).unwrap_err().to_string(), first);
+
+    drop(follower);
+    let engine = &rig.workload.engine;
+    backups.incremental(engine, &mut ignore_progress).unwrap();
+    assert!(restored(&rig, "/next").0 == rig.workload.now().trees);
 }
