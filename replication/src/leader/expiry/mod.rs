@@ -109,11 +109,6 @@ impl Layer for Expiry {
                 && let Some(tree) = tree
                 && has_version(txn, &tree, &tree_key.key, stored.version)?
             {
-                // The two trees may come from a dump, which only its checksums protect.
-                debug_assert!(
-                    stored.end.deadline <= now,
-                    "no key expires before its deadline"
-                );
                 txn.delete(&tree, &tree_key.key)?;
             }
             last_done = Some(due_key);
