@@ -268,9 +268,10 @@ impl Plan {
         }
         if self.has(Extra::History) {
             self.progress_ms = one_of(&[150, 700]);
-            // Each part of a delete must fit a record, and a record must fit a segment.
+            // The largest value must fit a record. With a lower split, each of its parts in the
+            // history would move most of a page.
             self.sizes.segment = self.sizes.segment.max(256 * KIB);
-            self.lowered.lower("etcd.delete_bytes", 32 << 10);
+            self.sizes.split_percent = self.sizes.split_percent.max(50);
         }
         if self.has(Extra::Builds) {
             self.lowered.lower("index.step_documents", 8);

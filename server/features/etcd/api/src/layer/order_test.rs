@@ -36,6 +36,18 @@ pub(crate) async fn start_on(
     temp: &tempfile::TempDir,
     layer: EtcdLayer,
 ) -> Node {
+    let mut options = EngineOptions::default();
+    options.journal.segment_bytes = 8 << 20;
+    options.page_cache_bytes = page_cache_bytes;
+    start_engine(disk, options, temp, layer).await
+}
+
+async fn start_engine(
+    disk: Arc<dyn Disk>,
+    mut options: EngineOptions,
+    temp: &tempfile::TempDir,
+    layer: EtcdLayer,
+) -> Node {
     let address = || "127.0.0.1:1".to_owned();
     let cluster_id = ClusterId(1);
     let raft_id = RaftId(1);
@@ -47,9 +59,7 @@ pub(crate) async fn start_on(
         listen: address(),
         advertise: address(),
     };
-    let mut options = EngineOptions::default();
-    (options.journal.segment_bytes, options.space.reserve_bytes) = (8 << 20, 4 << 20);
-    options.page_cache_bytes = page_cache_bytes;
+    options.space.reserve_bytes = 4 << 20;
     let engine = Engine::create(
         disk,
         &temp.path().join("n1"),
@@ -164,5 +174,25 @@ async fn a_revocation_deletes_no_key_that_was_attached_after_the_check_of_rights
         );
     }
     assert_eq!(revoke(&["a", "b"]).await.unwrap().revision, 4);
+    node.shutdown(false).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_parts_of_a_delete_fit_a_small_record() {
+    const KEYS: i64 = 40;
+    let temp = tempfile::tempdir().unwrap();
+    let mut options = EngineOptions::default();
+    options.journal.segment_bytes = 256 << 10;
+    let node = start_engine(Arc::new(RealDisk::new()), options, &temp, layer()).await;
+    for number in 0..KEYS {
+        let put = crate::rig::put(&[format!("k{number}")], 20_000);
+        call(&node, put).await.unwrap();
+    }
+
+    let deleted = call(&node, crate::rig::delete_prefix("k")).await.unwrap();
+    assert!(deleted.is_deferred);
+    assert_eq!(deleted.revision, KEYS + 2);
+    while call(&node, Command::Continue(())).await.unwrap().revision < deleted.revision {}
+    call(&node, Command::Write(put("other", 0))).await.unwrap();
     node.shutdown(false).await.unwrap();
 }

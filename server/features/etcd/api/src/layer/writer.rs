@@ -19,16 +19,14 @@ use crate::store::{
 /// key may change three pages of its own.
 const PART_KEYS: usize = 500;
 const PART_BYTES: usize = 2 << 20;
+/// A part also changes pages, and its last value may exceed its size.
+const PARTS_PER_RECORD: usize = 4;
 /// A transaction with more changes moves to a thread of its own.
 const SHORT_CHANGES: u32 = 64;
 /// The size of a response that passes through the leader, less some space for its framing.
 const RESPONSE_BYTES: usize = 15 << 20;
 /// The budget of a transaction's ranges, about 8,000 keys or 8 MiB. Further ones are postponed.
 const RANGE_BYTES: usize = 8 << 20;
-
-fn part_keys() -> usize {
-    tuned("etcd.delete_keys", PART_KEYS)
-}
 
 pub(super) struct Writer<'a, 'b> {
     pub txn: &'a mut LayerTxn<'b>,
@@ -47,21 +45,31 @@ pub(super) struct Writer<'a, 'b> {
     budget: Budget,
 }
 
-/// What a transaction has deleted so far.
-#[derive(Clone, Copy, Default)]
+/// What a transaction may still delete.
+#[derive(Clone, Copy)]
 struct Part {
-    keys: usize,
-    bytes: usize,
+    keys_left: usize,
+    bytes_left: usize,
 }
 
 impl Part {
+    /// On a small disk, a record has less space. A part that did not fit would never end, and all
+    /// other writes wait for it.
+    fn of(txn: &LayerTxn<'_>) -> Part {
+        let bytes = PART_BYTES.min(txn.record_limit() / PARTS_PER_RECORD);
+        let keys = PART_KEYS * bytes / PART_BYTES;
+        Part {
+            keys_left: tuned("etcd.delete_keys", keys.max(1)),
+            bytes_left: tuned("etcd.delete_bytes", bytes.max(1)),
+        }
+    }
+
     /// Counts a key, unless the part is full.
     fn take(&mut self, key: &[u8], record: &Record) -> bool {
-        let has_space =
-            self.keys < part_keys() && self.bytes < tuned("etcd.delete_bytes", PART_BYTES);
+        let has_space = self.keys_left > 0 && self.bytes_left > 0;
         if has_space {
-            self.keys += 1;
-            self.bytes += key.len() + record.bytes();
+            self.keys_left -= 1;
+            self.bytes_left = self.bytes_left.saturating_sub(key.len() + record.bytes());
         }
         has_space
     }
@@ -77,6 +85,7 @@ impl<'a, 'b> Writer<'a, 'b> {
         let is_short = txn.may_take_long().is_err();
         let budget = Budget::new(is_short, read_bytes);
         let range_bytes = tuned("etcd.range_bytes", RANGE_BYTES);
+        let part = Part::of(txn);
         Writer {
             txn,
             state,
@@ -86,7 +95,7 @@ impl<'a, 'b> Writer<'a, 'b> {
             range_budget: may_postpone.then(|| Budget::strict(is_short, range_bytes)),
             subs: 0,
             deferred: Vec::new(),
-            part: Part::default(),
+            part,
             budget,
         }
     }
@@ -249,9 +258,9 @@ impl<'a, 'b> Writer<'a, 'b> {
     /// The first keys of a lease, and whether they are all.
     fn leased_part(&self, lease: i64) -> Result<(Vec<(Bytes, Record)>, bool), LayerError> {
         let view = self.view();
-        let mut part = Part::default();
+        let mut part = Part::of(self.txn);
         let mut found = Vec::new();
-        for key in view.leased_keys(lease, part_keys() + 1)? {
+        for key in view.leased_keys(lease, part.keys_left + 1)? {
             let record = view
                 .stored(&key)?
                 .ok_or_else(|| LayerError::unreadable(LEASED, "it names a missing key"))?;
@@ -270,7 +279,7 @@ impl<'a, 'b> Writer<'a, 'b> {
         delete: &Deferred,
         revision: i64,
     ) -> Result<(Vec<(Bytes, Record)>, bool), LayerError> {
-        let mut part = Part::default();
+        let mut part = Part::of(self.txn);
         let mut found = Vec::new();
         let mut is_whole = true;
         self.view().scan(&delete.span(), revision, |key, record| {
