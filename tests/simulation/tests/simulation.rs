@@ -98,32 +98,8 @@ fn assert_found(bug: &str, mode: &[&str]) -> String {
 
 #[test]
 #[ignore = "long"]
-fn a_vote_that_is_not_synced_is_found() {
-    assert_found("vote_not_synced", &[]);
-}
-
-#[test]
-#[ignore = "long"]
 fn a_read_without_a_quorum_is_found() {
     assert_found("read_index_without_quorum", &["--fault=Partition"]);
-}
-
-#[test]
-#[ignore = "long"]
-fn a_checkpoint_that_writes_its_pages_too_early_is_found() {
-    assert_found("checkpoint.pages_before_target", &[]);
-}
-
-#[test]
-#[ignore = "long"]
-fn a_replica_that_gets_uncommitted_frames_is_found() {
-    assert_found("relay.ships_before_commit", &["--replicas"]);
-}
-
-#[test]
-#[ignore = "long"]
-fn a_holder_that_trusts_an_old_catalog_is_found() {
-    assert_found("routes.forwarder_trusted", &["--databases"]);
 }
 
 #[test]
@@ -142,12 +118,59 @@ fn a_skipped_hook_makes_an_index_differ_from_its_tree() {
 
 #[test]
 #[ignore = "long"]
-fn a_vote_after_damage_to_the_last_write_is_found() {
-    assert_found("journal.uncertain_end_forgotten", &["--fault=Loss"]);
-}
-
-#[test]
-#[ignore = "long"]
 fn a_vote_after_the_loss_of_the_last_segment_is_found() {
     assert_found("journal.mark_ignored", &["--fault=Loss"]);
+}
+
+/// These searches may need dozens of seeds, and they test the simulation instead of the product.
+mod before_release {
+    use super::assert_found;
+
+    #[test]
+    #[ignore = "before a release"]
+    fn a_vote_that_is_not_synced_is_found() {
+        assert_found("vote_not_synced", &[]);
+    }
+
+    #[test]
+    #[ignore = "before a release"]
+    fn a_checkpoint_that_writes_its_pages_too_early_is_found() {
+        assert_found("checkpoint.pages_before_target", &[]);
+    }
+
+    #[test]
+    #[ignore = "before a release"]
+    fn a_replica_that_gets_uncommitted_frames_is_found() {
+        assert_found("relay.ships_before_commit", &["--replicas"]);
+    }
+
+    #[test]
+    #[ignore = "before a release"]
+    fn a_holder_that_trusts_an_old_catalog_is_found() {
+        assert_found("routes.forwarder_trusted", &["--databases"]);
+    }
+
+    #[test]
+    #[ignore = "before a release"]
+    fn a_vote_after_damage_to_the_last_write_is_found() {
+        assert_found("journal.uncertain_end_forgotten", &["--fault=Loss"]);
+    }
+
+    #[test]
+    #[ignore = "before a release"]
+    fn a_revision_that_is_split_for_a_watcher_is_found() {
+        assert_found("etcd.hub_splits_revision", &["--load=History"]);
+    }
+
+    #[test]
+    #[ignore = "before a release"]
+    fn a_delete_that_a_build_misses_is_found() {
+        assert_found("index.delete_not_logged", &["--load=Builds"]);
+    }
+
+    #[test]
+    #[ignore = "before a release"]
+    fn a_late_copy_that_a_new_leader_runs_is_found() {
+        assert_found("sessions.stored_floor_ignored", &["--load=LateCopies"]);
+    }
 }
