@@ -43,6 +43,11 @@ async fn a_missing_right_is_named_and_the_rest_is_collected() {
     secure.add(role("app", Some("t"), &[])).await;
     create(&secure.admin, "own", "").await;
     create(&secure.admin, "tenant", "app").await;
+    // A new database that gets no call closes within seconds, and the archive then leaves it out.
+    for (database, user) in [("own", "admin"), ("tenant", "app")] {
+        let listed = by_certificate(&secure, user, &["trees", "--database", database]);
+        assert!(listed.status.success(), "{}", stderr(&listed));
+    }
     let node = secure.cluster.name(0);
 
     let archive = archive_missing(&[], || by_certificate(&secure, "admin", &SUPPORT));

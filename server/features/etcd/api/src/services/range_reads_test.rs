@@ -17,6 +17,7 @@ use tonic::Request;
 
 use crate::rig::{Rig, put};
 use crate::store::layout::TRAILER_BYTES;
+use crate::store::{Budget, State, View};
 
 const PAGE_BYTES: usize = 8 << 10;
 const KEYS: usize = 600;
@@ -106,7 +107,13 @@ impl Bed {
     }
 
     fn checkpoint(&self) {
-        self.rig.etcd.node().engine().checkpoint().unwrap();
+        let engine = self.rig.etcd.node().engine();
+        engine.checkpoint().unwrap();
+        // The leader looks at these pages ten times a second, so it could read them beside any call.
+        let applied = engine.read();
+        State::read(&applied).unwrap();
+        let budget = Budget::unlimited();
+        View::new(&applied, 0, &[], &budget).first_change().unwrap();
         *self.disk.reads.lock() = Reads::default();
     }
 
