@@ -5,7 +5,7 @@
 //! all writes that were acknowledged before the moment, and none that began after it.
 
 use std::ops::ControlFlow;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +28,8 @@ use crate::trace::{self, require};
 
 /// A node may answer from a survey that it has made for an earlier caller.
 const SURVEY_AGE: Duration = Duration::from_secs(1);
+/// An expiry that has begun ends within this time.
+const EXPIRY_TIME: Duration = Duration::from_secs(1);
 /// A database has one writer here, besides the few writes of its nodes.
 const MOST_IN_A_FRAME: u64 = 16;
 
@@ -63,11 +65,9 @@ pub async fn check_last(writers: &[Writer], allows_no_gap: bool) {
     let content = cluster().share.lock().content();
     for writer in writers {
         let claim = claim_about(&found, writer).expect("all was backed up");
-        require!(
-            claim.ranges.len() == 1 || !allows_no_gap,
-            "the backups of {} have a gap: {claim:?}",
-            writer.name
-        );
+        if allows_no_gap {
+            require_no_gap(writer, claim).await;
+        }
         let newest = claim.ranges.last().expect("all was backed up");
         check(
             writer,
@@ -77,6 +77,34 @@ pub async fn check_last(writers: &[Writer], allows_no_gap: bool) {
         )
         .await;
     }
+}
+
+/// An expiry removes a chain from its end, so a listing beside it may still find the beginning. That
+/// is no gap if the rest goes too.
+async fn require_no_gap(writer: &Writer, claim: &Restorable) {
+    let violation = format!("the backups of {} have a gap: {claim:?}", writer.name);
+    let older = match &claim.ranges[..] {
+        [_] => return,
+        [older, _] => older,
+        _ => fail(violation),
+    };
+    sleep(EXPIRY_TIME).await;
+    let content = cluster().share.lock().content();
+    let path = path_of(writer);
+    let point = RestorePoint::Txn(TxnId(older.first_txn));
+    let restored = tokio::task::spawn_blocking(move || restore(content, &path, point)).await;
+    require!(
+        restored.expect("a panic ends the run").is_err(),
+        "{violation}"
+    );
+}
+
+fn path_of(writer: &Writer) -> PathBuf {
+    let mut path = PathBuf::from(ROOT);
+    if !writer.id.is_empty() {
+        path.push(format!("databases/{}.{}", writer.name, writer.id));
+    }
+    path
 }
 
 fn points_in(range: &TimeRange) -> [RestorePoint; 5] {
@@ -92,10 +120,7 @@ fn points_in(range: &TimeRange) -> [RestorePoint; 5] {
 
 async fn check(writer: &Writer, claim: &Restorable, point: RestorePoint, contents: Vec<SimDisk>) {
     let what = format!("the restore of {} to {point:?}", writer.name);
-    let mut path = Path::new(ROOT).to_owned();
-    if !writer.id.is_empty() {
-        path.push(format!("databases/{}.{}", writer.name, writer.id));
-    }
+    let path = path_of(writer);
     let restore_any = move || {
         let mut errors = Vec::new();
         for content in contents {
