@@ -27,11 +27,22 @@ pub const FORWARDED_METADATA: &str = "calamus-forwarded";
 
 /// The connect timeout. Within a machine or data centre, connecting takes milliseconds.
 const CONNECT: Duration = Duration::from_secs(2);
+/// The silence before a ping, and the wait for its answer.
+const PING_TIME: Duration = Duration::from_secs(10);
 
 /// Calls nodes with the credentials of one node or one user. The default has no TLS.
 #[derive(Clone, Default)]
 pub struct Peers {
     credentials: Credentials,
+}
+
+fn endpoint_of(address: &str, within: Duration) -> Result<Endpoint, Status> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
+        Status::invalid_argument(format!("{address} is not HOST:PORT: {error}"))
+    })?;
+    Ok(endpoint
+        .connect_timeout(within.min(CONNECT))
+        .tcp_nodelay(true))
 }
 
 impl Peers {
@@ -58,15 +69,26 @@ impl Peers {
         Ok(ClusterClient::new(channel).max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES))
     }
 
-    /// Opens a channel to the node at `address` (HOST:PORT).
+    /// Opens a channel to the node at `address` (HOST:PORT). Each call on it needs a time limit.
     #[calamus_proto::compiled_once]
     pub async fn channel(&self, address: &str, within: Duration) -> Result<Channel, Status> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| {
-                Status::invalid_argument(format!("{address} is not HOST:PORT: {error}"))
-            })?
-            .connect_timeout(within.min(CONNECT))
-            .tcp_nodelay(true);
+        self.dial(address, endpoint_of(address, within)?).await
+    }
+
+    /// The same for a call that may take any time. A machine that loses its power closes no
+    /// connection, so such a call fails when the node answers no ping.
+    pub(crate) async fn channel_with_pings(
+        &self,
+        address: &str,
+        within: Duration,
+    ) -> Result<Channel, Status> {
+        let endpoint = endpoint_of(address, within)?
+            .http2_keep_alive_interval(PING_TIME)
+            .keep_alive_timeout(PING_TIME);
+        self.dial(address, endpoint).await
+    }
+
+    async fn dial(&self, address: &str, endpoint: Endpoint) -> Result<Channel, Status> {
         let connecting = self.credentials.dialer().connect(endpoint).await;
         connecting.map_err(|error| {
             let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
