@@ -154,6 +154,10 @@ pub fn remove(disk: &dyn Disk, directory: &Path, name: &str) -> Result<(), Stora
 }
 
 #[cfg(test)]
+#[path = "small_file_test.rs"]
+mod small_file_test;
+
+#[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
 

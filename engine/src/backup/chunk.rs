@@ -469,6 +469,19 @@ mod tests {
     }
 
     #[test]
+    fn a_chunk_that_is_shorter_than_its_header_says_is_rejected() {
+        let mut bytes = encode(ChunkKind::Frames, raw_of(&[7; 1_000]), true);
+        let (header, stored) = bytes.split_at_mut(CHUNK_HEADER_BYTES);
+        header[12..16].copy_from_slice(&1_001_u32.to_le_bytes());
+        let sum = checksum_of(&header[..SUM_OFFSET], stored);
+        header[SUM_OFFSET..].copy_from_slice(&sum.to_le_bytes());
+        assert_eq!(
+            read(&bytes).unwrap_err(),
+            "a chunk has 1000 bytes and should have 1001"
+        );
+    }
+
+    #[test]
     fn invalid_page_runs_are_rejected() {
         let good = some_pages();
         for cut in [0, 3, 8, 23, 24, good.len() - 1] {

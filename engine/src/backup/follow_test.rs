@@ -270,3 +270,34 @@ fn a_follower_repeats_its_first_error_and_the_next_backup_has_its_frames() {
     backups.incremental(engine, &mut ignore_progress).unwrap();
     assert!(restored(&rig, "/next").0 == rig.workload.now().trees);
 }
+
+#[test]
+fn a_follower_starts_no_increment_after_another_writer_has_continued_its_parent() {
+    let mut rig = rig();
+    let engine = rig.workload.engine.clone();
+    let mut follower = rig.backups.follow(&engine, NO_WAIT).unwrap().unwrap();
+    rig.workload.change(1, &rig.time);
+    rig.backups
+        .incremental(&engine, &mut ignore_progress)
+        .unwrap();
+
+    let before = rig.store.list("").unwrap();
+    let error = follower.step(NO_WAIT).unwrap_err();
+    assert!(matches!(error, BackupError::Taken(_)), "{error}");
+    assert_eq!(rig.store.list("").unwrap(), before);
+}
+
+#[test]
+fn a_follower_does_not_bring_back_an_increment_that_was_removed() {
+    let mut rig = rig();
+    let engine = rig.workload.engine.clone();
+    let mut follower = rig.backups.follow(&engine, NO_WAIT).unwrap().unwrap();
+    let before = rig.store.0.lock().clone();
+    rig.workload.change(1, &rig.time);
+    assert!(matches!(follower.step(NO_WAIT), Ok(Followed::Saved(_))));
+
+    *rig.store.0.lock() = before.clone();
+    let error = follower.end().unwrap_err();
+    assert!(matches!(error, BackupError::Taken(_)), "{error}");
+    assert!(*rig.store.0.lock() == before);
+}

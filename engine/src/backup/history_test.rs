@@ -134,6 +134,30 @@ fn of_two_increments_of_one_parent_only_the_first_is_published() {
     assert!(catalog.problems.is_empty() && catalog.leftovers.is_empty());
 }
 
+#[test]
+fn a_full_backup_is_published_even_if_another_writer_has_extended_the_chain_before_it() {
+    let rig = Rig::new();
+    let mut twin = Twin::new();
+    rig.full(&twin);
+    let listed = rig.backups.list_for(twin.engine()).unwrap();
+    twin.change(1);
+    rig.backups
+        .extend(twin.engine(), &listed, &mut ignore_progress)
+        .unwrap();
+    twin.change(1);
+
+    rig.time.pass(std::time::Duration::from_secs(1));
+    let report = rig
+        .backups
+        .full_after(twin.engine(), &listed, &mut ignore_progress);
+    let gap = report.unwrap().gap_because.unwrap();
+    assert!(gap.contains("another writer"), "{gap}");
+    let catalog = rig.backups.list().unwrap();
+    assert!(catalog.problems.is_empty() && catalog.leftovers.is_empty());
+    let now = twin.workload.now();
+    assert_eq!(rig.restore(now.txn_id).unwrap(), now.digest.0);
+}
+
 /// A chain, a node that has kept the journal since, and one that has not.
 fn chain_that_one_node_cannot_continue() -> (Rig, Twin, Twin) {
     let rig = Rig::new();
@@ -147,8 +171,20 @@ fn chain_that_one_node_cannot_continue() -> (Rig, Twin, Twin) {
 
 #[test]
 fn a_node_without_the_journal_continues_the_chain_with_the_frames_of_a_peer() {
-    let (rig, old, new) = chain_that_one_node_cannot_continue();
+    let (mut rig, old, new) = chain_that_one_node_cannot_continue();
+    let before = rig.store.list("").unwrap();
+    rig.backups.options.increment_bytes = 1_000;
+    let error = rig.bridge(&new, &old).unwrap_err();
+    assert!(
+        matches!(&error, BackupError::Peer(why) if why.contains("more than an increment")),
+        "{error}"
+    );
+    assert_eq!(rig.store.list("").unwrap(), before);
+
+    rig.backups.options.increment_bytes = u64::MAX;
     rig.bridge(&new, &old).unwrap();
+    let bridged = rig.backups.list().unwrap().newest().unwrap().clone();
+    assert_eq!(bridged.as_of_micros, bridged.end.wall_time_micros);
     assert_eq!(rig.full(&new), None);
 
     let ranges = rig.backups.list().unwrap().restorable();

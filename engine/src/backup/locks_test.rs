@@ -183,3 +183,10 @@ fn the_next_backup_discards_unfinished_writes_and_nothing_else() {
     assert!(foreign.exists());
     assert!(rig.backups.verify(&mut ignore_progress).unwrap().is_sound());
 }
+
+#[test]
+fn a_chain_that_is_gone_is_not_being_read() {
+    let rig = ThreeChains::new();
+    rig.expire();
+    assert!(!rig.backups.is_being_read(&rig.fulls[0]).unwrap());
+}

@@ -63,11 +63,19 @@ mod writer;
 #[cfg(test)]
 mod budget_test;
 #[cfg(test)]
+mod catalog_test;
+#[cfg(test)]
+mod claims_test;
+#[cfg(test)]
 mod clock_test;
 #[cfg(test)]
 mod crash_test;
 #[cfg(test)]
 mod damage_test;
+#[cfg(test)]
+mod durable_test;
+#[cfg(test)]
+mod expiry_test;
 #[cfg(test)]
 mod follow_crash_test;
 #[cfg(test)]
@@ -83,15 +91,25 @@ mod manifest_test;
 #[cfg(test)]
 mod model_test;
 #[cfg(test)]
+mod numbers_test;
+#[cfg(test)]
 mod periods_test;
 #[cfg(test)]
 mod proof_test;
+#[cfg(test)]
+mod restore_test;
 #[cfg(test)]
 mod resume_test;
 #[cfg(test)]
 mod rig_test;
 #[cfg(test)]
 mod seed_test;
+#[cfg(test)]
+mod sketch_test;
+#[cfg(test)]
+mod steps_test;
+#[cfg(test)]
+mod store_test;
 #[cfg(test)]
 mod survivor_test;
 

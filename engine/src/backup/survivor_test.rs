@@ -5,15 +5,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use calamus_disk::error::StorageError;
 use calamus_disk::ids::LogId;
-use calamus_disk::{CrashChoice, Disk, SimDisk};
+use calamus_disk::{CrashChoice, Disk, DiskFile, DiskInFront, OpenMode, SimDisk};
 
 use super::crash_test::{as_disk, at_every_moment};
 use super::rig_test::{
     BackupWorkload, TestClock, engine_options, ignore_progress, new_engine, node, trees_of,
 };
 use super::{RestoreError, examine, recover};
-use crate::engine::rig_test::{append, check};
+use crate::engine::rig_test::{append, check, commit};
 use crate::engine::{Engine, OpenError, Paths, StoredVote, VOTE_SLOT_BYTES, Vote};
 use crate::journal::{Frame, FrameKind, Payload};
 use crate::offline::check_directory;
@@ -191,9 +192,7 @@ fn a_locked_changed_or_damaged_directory_is_not_touched() {
     );
 
     let disk = as_disk(&left.crash(CrashChoice::KeepAll));
-    let meta = disk
-        .open(&path.join("node.meta"), calamus_disk::OpenMode::Write)
-        .unwrap();
+    let meta = disk.open(&path.join("node.meta"), OpenMode::Write).unwrap();
     meta.write_at(
         &[std::io::IoSlice::new(&vec![
             7;
@@ -221,4 +220,56 @@ fn a_locked_changed_or_damaged_directory_is_not_touched() {
         !nothing.exists(Path::new("/nowhere")).unwrap(),
         "examine created the directory"
     );
+}
+
+/// Serves the old generation from an earlier image, once the new generation has its data file.
+struct StaleAfterCopy {
+    current: SimDisk,
+    earlier: SimDisk,
+}
+
+impl DiskInFront for StaleAfterCopy {
+    fn behind(&self) -> &dyn Disk {
+        &self.current
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
+        if path.starts_with("/db/g1") && self.current.exists(Path::new("/db/g2/data"))? {
+            return self.earlier.open(path, mode);
+        }
+        self.current.open(path, mode)
+    }
+}
+
+#[test]
+fn a_journal_that_is_shorter_at_its_second_reading_is_not_recovered() {
+    let path = Path::new(DIRECTORY);
+    let disk = SimDisk::new(1);
+    let engine = new_engine(&as_disk(&disk), 9);
+    let [earlier, current] = ["a", "b"].map(|tree| {
+        commit(&engine, |batch| drop(batch.create_tree(tree)));
+        disk.crash(CrashChoice::KeepAll)
+    });
+    let sound = as_disk(&current);
+    let found = examine(&sound, path).unwrap();
+    let attempt = |disk: &Arc<dyn Disk>| {
+        let time = TestClock::default();
+        recover(
+            disk,
+            path,
+            &found,
+            None,
+            &engine_options(),
+            &time,
+            &mut ignore_progress,
+        )
+    };
+
+    let stale: Arc<dyn Disk> = Arc::new(StaleAfterCopy { current, earlier });
+    let error = attempt(&stale).unwrap_err();
+    assert!(
+        matches!(&error, RestoreError::Differs(what) if what.contains("but the journal ends at")),
+        "{error}"
+    );
+    assert_eq!(attempt(&sound).unwrap().before, found);
 }

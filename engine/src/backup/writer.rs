@@ -37,7 +37,7 @@ use super::id::BackupId;
 use super::manifest::{BackupKind, BackupResume, Manifest, Membership, Parent, PartInfo, Position};
 use super::progress::{Meter, OnProgress, Stage};
 use super::store::{ObjectWriter, StoreError};
-use crate::engine::{Engine, Pin, PinError};
+use crate::engine::{Engine, Pin};
 use crate::journal::Frame;
 use crate::replica::seed::{SeedChunk, SeedError, SeedSource, StateTracker};
 use crate::tree::page::PAGE_BYTES;
@@ -416,12 +416,10 @@ impl Backups {
             return Ok(Err(WhyFull::First));
         };
         let end = &chain.newest().manifest.end;
-        let pin = match engine.pin("backup", end.next_index(), self.options.hold_bytes) {
+        let from = end.next_index();
+        let pin = match engine.pin_unless_purged("backup", from, self.options.hold_bytes) {
             Ok(pin) => pin,
-            Err(PinError::Purged { from, oldest, .. }) => {
-                return Ok(Err(WhyFull::JournalPurged { from, oldest }));
-            }
-            Err(error) => return Err(error.into()),
+            Err(oldest) => return Ok(Err(WhyFull::JournalPurged { from, oldest })),
         };
         if let Some(last) = end.log_id() {
             let log_id = engine.log_id(last.index);

@@ -57,17 +57,23 @@ mod prefetch_test;
 #[cfg(test)]
 mod presence_test;
 #[cfg(test)]
+mod purge_bounds_test;
+#[cfg(test)]
 mod purge_test;
 #[cfg(test)]
 pub(crate) mod rig_test;
 #[cfg(test)]
 mod shortage_test;
 #[cfg(test)]
+pub(crate) mod sim_rig_test;
+#[cfg(test)]
 mod small_disk_test;
 #[cfg(test)]
 mod space_test;
 #[cfg(test)]
 mod tail_test;
+#[cfg(test)]
+mod vote_test;
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{DatabaseId, LogId};
+use calamus_disk::ids::{DatabaseId, LogId, LogIndex};
 use calamus_disk::{Disk, DiskInFront, RealDisk, SimDisk};
 
-use super::rig_test::{catch_up, check, commit, contents, create, identity, options};
+use super::rig_test::{
+    catch_up, check, commit, contents, create, edit_journal_header, identity, options,
+};
 use super::{Engine, EngineOptions, OpenError, Paths};
 use crate::engine::recovery::DirectoryDamage;
 use crate::journal::{JournalMode, JournalOptions};
@@ -188,4 +190,94 @@ fn a_newer_node_meta_is_an_unknown_format() {
         .unwrap_err();
     assert!(error.is_unknown_format(), "{error}");
     assert!(error.to_string().contains("keep the directory"), "{error}");
+}
+
+#[test]
+fn a_directory_without_a_database_is_refused_and_stays_empty() {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+    let directory = Path::new("/node");
+    disk.create_dir_all(directory).unwrap();
+    let error = Engine::open(disk.clone(), directory, options())
+        .map(drop)
+        .unwrap_err();
+    assert!(
+        matches!(&error, OpenError::Missing(path) if path == directory),
+        "{error}"
+    );
+    assert!(disk.list_dir(directory).unwrap().is_empty());
+}
+
+#[test]
+fn a_newer_header_of_a_segment_or_a_frame_is_an_unknown_format_and_loses_nothing() {
+    const VERSION_OFFSET: usize = 4;
+    let sim = SimDisk::new(1);
+    let disk: Arc<dyn Disk> = Arc::new(sim.clone());
+    let directory = Path::new("/node");
+    let engine = create(&disk, directory, 1);
+    // Each frame needs a segment of its own.
+    for key in 1..=2 {
+        commit(&engine, |batch| {
+            batch.create_tree("t").unwrap();
+            batch.put("t", &[key], &vec![key; 600_000]).unwrap();
+        });
+    }
+    let last = engine.log_state().last;
+    let first_frame = engine.core.store().journal.position(LogIndex(0)).unwrap();
+    let frame_offset = first_frame.0 % options().journal.segment_bytes;
+    drop(engine);
+
+    for (segment, offset) in [(1, 0), (2, 0), (1, frame_offset)] {
+        let path = directory.join(format!("g1/journal/{segment:020}.seg"));
+        edit_journal_header(&sim, &path, offset, |header| header[VERSION_OFFSET] += 1);
+        let error = Engine::open(disk.clone(), directory, options())
+            .map(drop)
+            .unwrap_err();
+        let message = error.to_string();
+        assert!(error.is_unknown_format(), "{message}");
+        assert!(
+            message.contains(&format!("{segment}.seg cannot be read at byte {offset}")),
+            "{message}"
+        );
+        assert!(message.contains("unknown format version"), "{message}");
+
+        edit_journal_header(&sim, &path, offset, |header| header[VERSION_OFFSET] -= 1);
+        let (engine, _) = Engine::open(disk.clone(), directory, options()).unwrap();
+        assert_eq!(engine.log_state().last, last);
+    }
+}
+
+#[test]
+fn a_checkpoint_target_that_the_frames_do_not_produce_is_rejected() {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+    let directory = Path::new("/node");
+    let engine = create(&disk, directory, 1);
+    commit(&engine, |batch| drop(batch.create_tree("t")));
+    let applied = engine.applied();
+    drop(engine);
+    let open_with = |target: &AppliedState| {
+        let (mut slots, payload) =
+            SlotFile::open(&*disk, &Paths::meta(directory), SLOT_BYTES).unwrap();
+        let mut meta = NodeMeta::decode(&payload).unwrap();
+        meta.target = target.clone();
+        slots.write(&meta.encode()).unwrap();
+        Engine::open(disk.clone(), directory, options()).map(|(engine, _)| engine.applied())
+    };
+
+    let mut other_txn = applied.clone();
+    other_txn.txn_id.0 += 1;
+    let mut other_digest = applied.clone();
+    other_digest.digest.0 ^= 1;
+    for target in [other_txn, other_digest] {
+        let error = open_with(&target).unwrap_err();
+        assert!(
+            matches!(error, OpenError::Storage(StorageError::Corrupted { .. })),
+            "{error}"
+        );
+        let expected = format!(
+            "the target is txn {} with digest {}",
+            target.txn_id, target.digest
+        );
+        assert!(error.to_string().contains(&expected), "{error}");
+    }
+    assert_eq!(open_with(&applied).unwrap(), applied);
 }

@@ -132,6 +132,7 @@ impl Pins {
         }
     }
 
+    /// If `from` is purged, the error is the oldest frame in the journal.
     fn add_at(
         &self,
         store: &Store,
@@ -139,15 +140,14 @@ impl Pins {
         from: LogIndex,
         max_bytes: u64,
         migrates: bool,
-    ) -> Result<Pin, PinError> {
+    ) -> Result<Pin, LogIndex> {
         let mut all = self.0.lock();
         let oldest = store.journal.first_kept().next_index();
-        let name = name.to_owned();
         if from < oldest {
-            return Err(PinError::Purged { name, from, oldest });
+            return Err(oldest);
         }
         let pinned = Pinned {
-            name,
+            name: name.to_owned(),
             generation: store.generation,
             migrates,
             from,
@@ -246,14 +246,15 @@ impl Pin {
         (core.pins.add(&mut all, pinned), checkpoint)
     }
 
-    /// Like [`Self::after_checkpoint`], but pins the frames starting at `from`.
+    /// Like [`Self::after_checkpoint`], but pins the frames starting at `from`. If that frame is
+    /// purged, the error is the oldest frame in the journal.
     pub(crate) fn at(
         core: &Core,
         store: &Store,
         name: &str,
         from: LogIndex,
         max_bytes: u64,
-    ) -> Result<Self, PinError> {
+    ) -> Result<Self, LogIndex> {
         core.pins.add_at(store, name, from, max_bytes, false)
     }
 
@@ -344,6 +345,21 @@ impl Engine {
     /// # Errors
     /// [`PinError::Purged`] if the journal starts after `from`.
     pub fn pin(&self, name: &str, from: LogIndex, max_bytes: u64) -> Result<Pin, PinError> {
+        let pinned = self.pin_unless_purged(name, from, max_bytes);
+        pinned.map_err(|oldest| PinError::Purged {
+            name: name.to_owned(),
+            from,
+            oldest,
+        })
+    }
+
+    /// Like [`Self::pin`], but the error is the oldest frame in the journal.
+    pub(crate) fn pin_unless_purged(
+        &self,
+        name: &str,
+        from: LogIndex,
+        max_bytes: u64,
+    ) -> Result<Pin, LogIndex> {
         self.core
             .store
             .with(|store| self.core.pins.add_at(store, name, from, max_bytes, true))

@@ -1,11 +1,13 @@
 //! Helpers for tests of the engine.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-use calamus_disk::Disk;
+use calamus_disk::error::StorageError;
 use calamus_disk::ids::{ClusterId, DatabaseId, LogId, LogIndex, RaftId};
+use calamus_disk::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk};
 
 use super::{Engine, EngineOptions};
 use crate::journal::{Frame, FrameKind};
@@ -138,4 +140,76 @@ pub(super) fn commit_later(engine: &Engine, work: impl FnOnce(&mut Batch)) -> Op
 /// The data file.
 pub(super) fn data_bytes(directory: &Path) -> Vec<u8> {
     std::fs::read(directory.join("g1/data")).expect("a data file")
+}
+
+/// Selects reads by their file and their range of bytes.
+type ReadFilter = fn(&Path, Range<u64>) -> bool;
+
+/// A view of `disk` in which the selected reads fail with the error number `errno`.
+pub(crate) fn failing_reads(disk: &SimDisk, errno: i32, selects: ReadFilter) -> Arc<dyn Disk> {
+    Arc::new(FailingReads {
+        inner: disk.clone(),
+        errno,
+        selects,
+    })
+}
+
+/// A disk or a file of [`failing_reads`].
+struct FailingReads<T> {
+    inner: T,
+    errno: i32,
+    selects: ReadFilter,
+}
+
+impl DiskInFront for FailingReads<SimDisk> {
+    fn behind(&self) -> &dyn Disk {
+        &self.inner
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
+        let inner = self.inner.open(path, mode)?;
+        Ok(Arc::new(FailingReads {
+            inner,
+            errno: self.errno,
+            selects: self.selects,
+        }))
+    }
+}
+
+impl FileInFront for FailingReads<Arc<dyn DiskFile>> {
+    fn behind(&self) -> &dyn DiskFile {
+        &*self.inner
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
+        let path = self.inner.path();
+        if (self.selects)(path, offset..offset + buffer.len() as u64) {
+            let error = std::io::Error::from_raw_os_error(self.errno);
+            return Err(StorageError::io(path, offset, "read", &error));
+        }
+        self.inner.read_at(buffer, offset)
+    }
+
+    fn read_past_cache(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
+        FileInFront::read_at(self, buffer, offset)
+    }
+}
+
+/// Durably changes the header of a segment or a frame, and gives it a matching checksum.
+pub(crate) fn edit_journal_header(
+    disk: &SimDisk,
+    path: &Path,
+    offset: u64,
+    edit: impl FnOnce(&mut [u8]),
+) {
+    const CRC_OFFSET: usize = 68;
+    let file = disk.open(path, OpenMode::Write).unwrap();
+    let mut header = [0; CRC_OFFSET + 4];
+    file.read_exact_at(&mut header, offset).unwrap();
+    let (fields, crc) = header.split_at_mut(CRC_OFFSET);
+    edit(fields);
+    crc.copy_from_slice(&crc32fast::hash(fields).to_le_bytes());
+    file.write_at(&[std::io::IoSlice::new(&header)], offset)
+        .unwrap();
+    file.sync_data().unwrap();
 }

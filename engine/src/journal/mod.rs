@@ -23,6 +23,7 @@
 //! | `format` | the bytes of frames, group blocks and segment headers |
 //! | `handle` | [`Journal`], the interface |
 //! | `state` | the queue, the frame index and the cache, under one lock |
+//! | `index`, `cache` | where each retained frame is; the newest frames |
 //! | `writer` | drains the queue: writes, syncs, runs callbacks |
 //! | `queued` | does the same for small groups on a thread that must not wait |
 //! | `shared` | the locks and wake-ups that handles and tasks share |
@@ -139,9 +140,11 @@
 //! false witness if it lies after the end, or in a torn group whose own block is missing.
 
 mod allocation;
+mod cache;
 pub mod format;
 mod handle;
 mod high_water;
+mod index;
 mod open;
 mod queued;
 mod reader;
@@ -180,9 +183,15 @@ mod journal_test;
 #[cfg(test)]
 mod model_test;
 #[cfg(test)]
+mod open_test;
+#[cfg(test)]
 mod queued_test;
 #[cfg(test)]
 mod rig_test;
+#[cfg(test)]
+mod scrub_test;
+#[cfg(test)]
+mod sizes_test;
 #[cfg(test)]
 mod spare_test;
 #[cfg(test)]

@@ -19,8 +19,9 @@ use crate::journal::format::{
     SEGMENT_HEADER_BYTES, SegmentHeader, is_segment_size, segment_number, segment_path, spare_path,
 };
 use crate::journal::high_water::{HighWater, MarkFile};
+use crate::journal::index::{Index, IndexEntry};
 use crate::journal::spare::{self, Zeroing, make_spare};
-use crate::journal::state::{Index, IndexEntry, JournalState, Segment, TruncationPoint};
+use crate::journal::state::{JournalState, Segment, TruncationPoint};
 use crate::journal::walk::{JournalDamage, UncertainEnd, Walker};
 use crate::journal::writer::SegmentWriter;
 use crate::journal::{Journal, JournalMode, JournalOptions};

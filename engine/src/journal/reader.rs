@@ -19,8 +19,9 @@ use calamus_disk::{BLOCK_BYTES, DiskFile};
 
 use crate::journal::Journal;
 use crate::journal::format::{FRAME_HEADER_BYTES, Frame, FrameHeader, span};
+use crate::journal::index::IndexEntry;
 use crate::journal::shared::Shared;
-use crate::journal::state::{IndexEntry, JournalState};
+use crate::journal::state::JournalState;
 use crate::misses;
 
 /// The most bytes to read from disk at once, unless a single frame is larger.

@@ -30,10 +30,11 @@ use crate::journal::format::{
     Frame, GroupBlock, GroupKind, LogEnd, SECTOR_BYTES, SEGMENT_HEADER_BYTES, SegmentHeader,
     UNIT_BYTES, segment_path, span,
 };
+use crate::journal::index::IndexEntry;
 use crate::journal::reader::decode;
 use crate::journal::rebuild::{self, BlockId, Unit};
 use crate::journal::shared::Shared;
-use crate::journal::state::{IndexEntry, JournalState};
+use crate::journal::state::JournalState;
 use crate::journal::{Drainer, Journal};
 use crate::sync::atomic::{AtomicBool, Ordering};
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use calamus_disk::sim::{Fault, Trouble};
 use calamus_disk::{CountingDisk, CrashChoice, Disk, RealDisk, SimDisk};
 
-use crate::journal::journal_test::{EMPTY, done, end_of, frames_after, small};
+use crate::journal::journal_test::{EMPTY, append, done, end_of, frames_after, small};
 use crate::journal::spare::{self, KEPT_SPARES};
 use crate::journal::stop_test::until;
 use crate::journal::{Journal, JournalMode, JournalOptions, LogEnd};
@@ -58,6 +58,32 @@ fn purged_segments_go_after_a_failed_sync() {
         let (_, scan) = Journal::open(durable, Path::new(DIRECTORY), options).unwrap();
         assert_eq!((scan.damage, scan.last.previous), (None, journal.last()));
     }
+}
+
+#[test]
+fn a_writer_that_cannot_retire_a_segment_fails_its_append() {
+    let disk = SimDisk::new(1);
+    let journal = create(&disk);
+    append(&journal, 1, &[40_000]);
+    append(&journal, 1, &[40_000]);
+    let acknowledged = journal.last();
+    disk.plan(Trouble::new(Fault::FailSyncDirectory).times(2));
+    journal.purge(acknowledged.unwrap().index).unwrap_err();
+
+    // This frame needs a new segment, so the writer first retries the purge.
+    let (callback, outcome) = done();
+    let frames = frames_after(end_of(&journal), 1, &[40_000]);
+    let appended = journal
+        .append(frames, callback)
+        .and_then(|()| outcome.recv().unwrap());
+    let error = appended.unwrap_err();
+    assert!(error.to_string().contains("sync directory"), "{error}");
+    assert!(journal.poisoned().is_some());
+
+    let durable = Arc::new(disk.crash(CrashChoice::LoseAll));
+    let options = small(JournalMode::Inline);
+    let (_, scan) = Journal::open(durable, Path::new(DIRECTORY), options).unwrap();
+    assert_eq!((scan.damage, scan.last.previous), (None, acknowledged));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use calamus_disk::ids::{JournalPosition, LogIndex};
 use calamus_disk::{CrashChoice, Disk, Fault, OpenMode, SimDisk, Trouble};
 
+use crate::engine::rig_test::failing_reads;
 use crate::journal::format::segment_path;
 use crate::journal::journal_test::{EMPTY, done, end_of, frames_after, small};
 use crate::journal::{Journal, JournalMode, Survey, survey};
@@ -218,4 +219,38 @@ fn unreadable_bytes_are_damage() {
         }
     }
     assert!(refused > 5, "too few reads failed");
+}
+
+#[test]
+fn an_unreadable_segment_header_after_other_damage_is_reported_and_costs_no_frame() {
+    let (disk, places) = sample();
+    let (file, offset) = place(places[3]);
+    disk.flip_bit(&file, offset + 1000, 0);
+    let failing = failing_reads(&disk, libc::EIO, |path, bytes| {
+        path == segment_path(directory(), 3) && bytes.start == 0
+    });
+    let found = survey(&failing, directory(), &mut |_, _, _| {}).unwrap();
+    assert_eq!(
+        (found.frames, found.frames_behind_damage),
+        (3, 9),
+        "{found:?}"
+    );
+    let [_, header] = &found.damage[..] else {
+        panic!("{found:?}")
+    };
+    assert_eq!(
+        (&header.file, header.offset),
+        (&segment_path(directory(), 3), 0)
+    );
+    assert!(header.what.contains("cannot be read"), "{header:?}");
+}
+
+#[test]
+fn a_segment_that_cannot_be_opened_is_an_error_and_not_damage() {
+    let (disk, _) = sample();
+    disk.plan(Trouble::too_many_open_files().of("00000000000000000002.seg"));
+    let handle: Arc<dyn Disk> = Arc::new(disk.clone());
+    let error = survey(&handle, directory(), &mut |_, _, _| {}).unwrap_err();
+    assert!(error.to_string().starts_with("open of"), "{error}");
+    assert_eq!(run_survey(&disk).0.damage, []);
 }

@@ -205,6 +205,29 @@ fn a_sound_directory_is_copied_whole() {
     );
 }
 
+/// One transaction of the copy takes at most 4,096 entries, or 2 MiB.
+#[test]
+fn a_tree_that_needs_several_transactions_is_copied_whole() {
+    let (fixture, _) = fixture();
+    let database = Database::open_with(real(), &fixture.from, options()).unwrap();
+    let written = database.write(|txn| {
+        for key in 0..4_200_u32 {
+            txn.put("one", &key.to_be_bytes(), b"short")?;
+        }
+        for key in 10..14 {
+            txn.put("long", &[key], &vec![key; 750_000])?;
+        }
+        Ok(())
+    });
+    written.unwrap();
+    drop(database);
+    let all = contents(&fixture.from);
+
+    let (report, found) = run(&fixture);
+    assert!(report.is_complete(), "{:?}", report.lost);
+    assert!(found == all);
+}
+
 #[test]
 fn a_lost_leaf_costs_its_keys_and_no_others() {
     let (fixture, all) = fixture();

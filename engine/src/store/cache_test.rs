@@ -177,10 +177,13 @@ fn a_page_is_verified_again_after_its_eviction() {
     assert!(pair.followers_error().is_none());
     sim.flip_bit(Path::new(FOLLOWERS_DATA), offset_of(leaf) + 3_000, 1);
     pair.put((1_000..KEYS).step_by(30), 1);
-    assert!(matches!(
-        pair.followers_error(),
-        Some(StorageError::DamagedPage { .. })
-    ));
+    // A rejected page must not get into the cache either.
+    for _ in 0..2 {
+        assert!(matches!(
+            pair.followers_error(),
+            Some(StorageError::DamagedPage { .. })
+        ));
+    }
 
     let copy = pair.leader.copies_of_page(leaf).unwrap().remove(0);
     pair.follower.repair_page(leaf, copy.bytes()).unwrap();

@@ -308,14 +308,7 @@ impl DataFile {
         let is_within_map = offset_of(number) + PAGE_BYTES as u64 <= self.map_bytes;
         // Without a map, the flag only permits half pages.
         if self.map.is_none() || is_within_map {
-            self.verified.insert(number);
-            // `note` registers damage and then clears the flag. The order here is the reverse, so
-            // at least one side sees the other's write.
-            fence(Ordering::SeqCst);
-            if let Some(damage) = self.damage_of(number) {
-                self.verified.remove(number);
-                return Err(damage);
-            }
+            self.mark_verified(number)?;
             if let Some(map) = &self.map {
                 return Ok(PageRef::Mapped(mapped_page(map, number)));
             }
@@ -324,6 +317,19 @@ impl DataFile {
             cache.insert(number, page.clone());
         }
         Ok(PageRef::Version(page))
+    }
+
+    /// Marks a page as verified, unless another thread has registered it as damaged meanwhile.
+    fn mark_verified(&self, number: PageNumber) -> Result<(), StorageError> {
+        self.verified.insert(number);
+        // `note` registers damage and then clears the flag. The order here is the reverse, so at
+        // least one side sees the other's write.
+        fence(Ordering::SeqCst);
+        if let Some(damage) = self.damage_of(number) {
+            self.verified.remove(number);
+            return Err(damage);
+        }
+        Ok(())
     }
 
     /// Like [`Self::read_unverified`], but registers an unreadable page as damaged.

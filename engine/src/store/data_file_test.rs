@@ -149,3 +149,18 @@ fn only_a_step_forward_is_a_scan() {
     let found = [900, 901, 903, 902, 5_000].map(|page| continues_scan(PageNumber(page)));
     assert_eq!(found, [false, true, true, false, false]);
 }
+
+/// The scrub registers the damage after a reader has checked the page, and before it sets the flag.
+#[test]
+fn a_page_that_is_registered_during_its_first_read_is_not_served_through_the_map() {
+    let home = tempfile::tempdir().expect("a temporary directory");
+    let data = file(&home.path().join("data"));
+    let number = PageNumber(7);
+    data.note(number, "a bad sector", FoundBy::Scrub);
+    let error = data.mark_verified(number).unwrap_err();
+    assert!(
+        matches!(error, StorageError::DamagedPage { page, .. } if page == number),
+        "{error}"
+    );
+    assert!(data.read(number).is_err());
+}

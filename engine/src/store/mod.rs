@@ -84,6 +84,10 @@ mod record_test;
 #[cfg(test)]
 mod slots_test;
 #[cfg(test)]
+mod snapshots_test;
+#[cfg(test)]
+mod tables_test;
+#[cfg(test)]
 mod versions_test;
 
 use std::path::PathBuf;

@@ -95,3 +95,19 @@ fn read_errors_and_cancellation_are_not_damage() {
     assert!(matches!(stopped, Err(DigestError::Stopped)), "{stopped:?}");
     assert_eq!(calls, 2);
 }
+
+#[test]
+#[should_panic(expected = "a bug at page 200")]
+fn the_panic_of_a_reader_reaches_the_caller() {
+    let (_disk, file, _) = file_of(300);
+    let checksum_of = |number: PageNumber, page: &Page| {
+        assert!(number.0 != 200, "a bug at page 200");
+        verified_checksum(number, page)
+    };
+    let _ = digest_of_file(
+        &*file,
+        300,
+        &checksum_of,
+        &mut |_| ControlFlow::Continue(()),
+    );
+}

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use calamus_disk::error::StorageError;
 use calamus_disk::{CrashChoice, Disk, Fault, OpenMode, RealDisk, SimDisk, Trouble};
 
+use crate::engine::rig_test::failing_reads;
 use crate::store::slots::SlotFile;
 
 const SLOT_BYTES: u64 = 4096;
@@ -505,6 +506,7 @@ fn a_payload_that_found_no_space_is_finished_before_the_next_one() {
             disk.plan(Trouble::new(Fault::NoSpace).after(turn / 4));
             if let Err(error) = slots.write(&second) {
                 assert!(error.is_no_space());
+                assert!(matches!(slots.check(), Err(StorageError::Poisoned(_))));
                 assert_eq!(slots.scrub().expect("nothing is written"), []);
                 is_one_of(&[first.clone(), second.clone()]);
                 if slots.write(&third).is_err() {
@@ -513,7 +515,63 @@ fn a_payload_that_found_no_space_is_finished_before_the_next_one() {
             }
             disk.forget_troubles();
             slots.write(&third).expect("there is space");
+            slots.check().expect("the content is known again");
             is_one_of(&[third]);
         }
     }
+}
+
+/// A caller that finds both slots damaged gives the directory up, and a slot that is only ignored
+/// may hold the newer vote.
+#[test]
+fn a_lack_of_memory_or_two_unreadable_slots_are_an_error_and_not_damage() {
+    let disk = SimDisk::new(1);
+    let path = Path::new("/vote");
+    SlotFile::create(&disk, path, SLOT_BYTES, b"vote").expect("create");
+    let operations = disk.operation_count();
+    for failing in [
+        failing_reads(&disk, libc::ENOMEM, |_, bytes| bytes.start == 0),
+        failing_reads(&disk, libc::ENOMEM, |_, bytes| bytes.start == SLOT_BYTES),
+        failing_reads(&disk, libc::EIO, |_, _| true),
+    ] {
+        let error = SlotFile::open(&*failing, path, SLOT_BYTES)
+            .map(drop)
+            .unwrap_err();
+        assert!(
+            matches!(
+                error,
+                StorageError::Io {
+                    operation: "read",
+                    ..
+                }
+            ),
+            "{error}"
+        );
+    }
+    assert_eq!(disk.operation_count(), operations);
+    assert_eq!(SlotFile::read(&disk, path, SLOT_BYTES).unwrap(), b"vote");
+}
+
+#[test]
+fn slots_of_another_version_are_an_unknown_format_and_a_flipped_version_is_damage() {
+    const VERSION_OFFSET: u64 = 4;
+    const CRC_OFFSET: u64 = 24;
+    let disk = SimDisk::new(1);
+    let path = Path::new("/vote");
+    SlotFile::create(&disk, path, SLOT_BYTES, b"vote").expect("create");
+    let open = || {
+        SlotFile::open(&disk, path, SLOT_BYTES)
+            .map(drop)
+            .unwrap_err()
+    };
+
+    let _versions = Flipped::new(&disk, vec![VERSION_OFFSET, SLOT_BYTES + VERSION_OFFSET]);
+    assert!(matches!(open(), StorageError::Corrupted { .. }));
+
+    // Another version also gives another checksum.
+    let _checksums = Flipped::new(&disk, vec![CRC_OFFSET, SLOT_BYTES + CRC_OFFSET]);
+    let before = disk.image_hash();
+    let error = open();
+    assert!(error.is_unknown_format(), "{error}");
+    assert_eq!(disk.image_hash(), before);
 }

@@ -237,8 +237,11 @@ impl Node<'_> {
             Snapshot::Keep => snapshot,
             Snapshot::Copy => {
                 let copy = snapshot.clone();
-                let has_escaped = snapshot.is_expired() && !copy.is_expired();
-                assert!(!has_escaped, "the copy of an expired reader is live");
+                if snapshot.is_expired() {
+                    // An expiry marks one reader after another. A new reader waits for its end.
+                    drop(self.engine.read());
+                    assert!(copy.is_expired(), "the copy of an expired reader is live");
+                }
                 copy
             }
             Snapshot::Reopen => {

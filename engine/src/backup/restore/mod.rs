@@ -12,6 +12,9 @@ mod plan;
 mod promotion;
 pub(super) mod survivor;
 
+#[cfg(test)]
+mod plan_test;
+
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
@@ -358,7 +361,7 @@ impl Backups {
     }
 
     /// Like [`Self::verify`], but also restores each chain into `scratch` and checks the result.
-    /// `scratch` must not exist, and is removed afterwards.
+    /// `scratch` must not exist, and is removed afterwards. After an error, the caller removes it.
     ///
     /// # Errors
     /// See [`Self::verify`] and [`Self::restore`].

@@ -39,6 +39,8 @@ mod pages;
 mod pace_test;
 #[cfg(test)]
 mod pages_test;
+#[cfg(test)]
+mod runs_test;
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

@@ -22,6 +22,8 @@ mod decide_test;
 mod in_place_test;
 #[cfg(test)]
 mod replay_test;
+#[cfg(test)]
+mod state_test;
 
 #[doc(hidden)]
 #[deprecated(note = "use `DirectoryDamage`")]

@@ -186,8 +186,8 @@ pub(crate) fn replay_blindly(
     } = replay;
     if (state.txn_id, state.digest) != (target.txn_id, target.digest) {
         let what = format!(
-            "replay ends at txn {}, and the target is txn {}",
-            state.txn_id, target.txn_id
+            "replay ends at txn {} with digest {}, and the target is txn {} with digest {}",
+            state.txn_id, state.digest, target.txn_id, target.digest
         );
         return Err(StorageError::corrupted(data.path(), 0, what));
     }

@@ -73,6 +73,8 @@ mod journal_test;
 #[cfg(test)]
 mod pace_test;
 #[cfg(test)]
+mod pieces_test;
+#[cfg(test)]
 mod repair_test;
 #[cfg(test)]
 mod scrub_test;

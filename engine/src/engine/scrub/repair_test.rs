@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, PageNumber};
-use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
+use calamus_disk::{CrashChoice, Disk, Fault, OpenMode, SimDisk, Trouble};
 
 use super::RepairError;
 use super::scrub_test::{KEYS, byte_of, data, directory, filled, leaf_of, location_of, parts, put};
@@ -473,5 +473,28 @@ fn a_damaged_page_past_the_new_end_needs_no_copy() {
     assert!(engine.has_outdated_damage());
     engine.checkpoint().unwrap();
     assert!(engine.damaged().is_empty() && engine.scrub_now().unwrap().proven);
+    check(&engine);
+}
+
+#[test]
+fn a_page_whose_repair_the_disk_loses_stays_damaged() {
+    let (sim, engine) = filled();
+    engine.scrub_now().unwrap();
+    let leaf = leaf_of(&engine);
+    let number = PageNumber(leaf);
+    let right = page_in(&sim, leaf);
+    sim.flip_bit(&data(), byte_of(leaf) + 5000, 1);
+    engine.scrub_now().unwrap();
+
+    sim.plan(Trouble::new(Fault::LostWrite).of("data"));
+    let error = engine.repair_page(number, &right).unwrap_err();
+    assert!(
+        error.to_string().contains("the disk lost the write"),
+        "{error}"
+    );
+    assert_eq!(parts(&engine), [DamagedPart::Page(number)]);
+
+    engine.repair_page(number, &right).unwrap();
+    assert_eq!(parts(&engine), []);
     check(&engine);
 }

@@ -94,6 +94,31 @@ fn inline_span_and_run_values_are_decoded() {
 }
 
 #[test]
+fn every_kind_of_bound_of_a_range_is_reported() {
+    use Bound::{Excluded, Included, Unbounded};
+    let low: &'static [u8] = b"0";
+    let high: &'static [u8] = b"xyz";
+    for start in [Included(low), Excluded(low), Unbounded] {
+        for end in [Included(high), Excluded(high), Unbounded] {
+            let changes = changes_of(create_trees, |batch| {
+                batch.delete_range("t", start, end).unwrap();
+                batch.remove_values("m", b"a", start, end).unwrap();
+            });
+            let range = match start {
+                Unbounded => bounds(Included(b""), end),
+                start => bounds(start, end),
+            };
+            let of_keys = ChangeKind::DeleteRange {
+                range: range.clone(),
+            };
+            let key = Bytes::from_static(b"a");
+            let of_values = ChangeKind::RemoveValues { key, range };
+            assert_eq!(kinds(&changes), [("t", &of_keys), ("m", &of_values)]);
+        }
+    }
+}
+
+#[test]
 fn deletions_report_their_keys_and_bounds() {
     use Bound::{Excluded, Included, Unbounded};
     let changes = changes_of(create_trees, |batch| {

@@ -25,6 +25,8 @@ mod position;
 mod survey;
 
 #[cfg(test)]
+mod bounds_test;
+#[cfg(test)]
 mod changes_test;
 #[cfg(test)]
 mod position_test;

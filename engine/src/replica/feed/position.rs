@@ -72,8 +72,10 @@ impl FeedPosition {
     ///
     /// # Errors
     /// [`FeedError::OtherHistory`] if the frame has the wrong index or does not continue the chain,
-    /// or if it is a promotion that has lost the reader's last transaction.
+    /// or if it is a promotion that has lost the reader's last transaction. The position is then
+    /// unchanged.
     pub fn take<'c>(&mut self, changes: &'c FrameChanges) -> Result<&'c [Change], FeedError> {
+        let end_before = self.at.end;
         let follows = self.at.end.accept(changes.frame());
         if !follows {
             return Err(FeedError::OtherHistory {
@@ -90,6 +92,8 @@ impl FeedPosition {
         if Record::is_promotion(changes.frame().payload().bytes()) {
             let has_seen_lost_txn = (header.first_txn..header.last_txn).contains(&self.after);
             if has_seen_lost_txn {
+                // Past this frame, all later records would look void.
+                self.at.end = end_before;
                 return Err(FeedError::OtherHistory {
                     next: changes.frame().log_id().index,
                 });

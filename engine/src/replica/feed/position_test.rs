@@ -5,15 +5,17 @@ use std::ops::{Bound, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_disk::ids::{DatabaseId, LogIndex, TxnId};
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{DatabaseId, LogId, LogIndex, Term, TxnId};
 use calamus_disk::{Disk, SimDisk};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::{ChangeKind, FeedError, FeedPosition, FrameChanges};
+use crate::backup::Promotion;
 use crate::engine::rig_test::{append, commit, contents, frame_of, identity, options};
 use crate::engine::{Engine, EngineOptions};
-use crate::journal::JournalOptions;
+use crate::journal::{Frame, FrameKind, JournalOptions};
 use crate::txn::Batch;
 
 /// The segment size limits the size of a record, and is the unit of purging.
@@ -192,6 +194,73 @@ fn a_void_record_yields_nothing_wherever_the_reader_begins() {
         ),
         "a frame was skipped"
     );
+}
+
+#[test]
+fn a_reader_passes_a_promotion_only_if_that_has_kept_its_last_txn() {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+    let engine = new(&disk, 1 << 20);
+    put(&engine, 1, 100);
+    let mut kept = engine.feed_after(TxnId(1)).unwrap();
+    // This reader has read txn 2 from the old primary.
+    let mut lost = engine.feed_after(TxnId(2)).unwrap();
+
+    let promotion = Promotion::of(&engine, Term(2), 1_000);
+    let payload = engine
+        .promotion_record(promotion, 77, 1_000, |_| Ok(()))
+        .unwrap();
+    let frame = Frame::encode(
+        FrameKind::Record,
+        LogId::new(2, 1),
+        None,
+        engine.last_chain(),
+        payload,
+    );
+    append(&engine, vec![frame.clone()]);
+    engine.apply(&frame).unwrap();
+    let changes = FrameChanges::decode(frame).unwrap();
+
+    kept.take(&changes).unwrap();
+    assert_eq!(kept.timeline(), engine.timeline());
+    let error = lost.take(&changes).map(drop).unwrap_err();
+    assert!(
+        matches!(error, FeedError::OtherHistory { next: LogIndex(1) }),
+        "{error}"
+    );
+    assert_eq!(lost.next(), LogIndex(1), "a retry fails in the same way");
+}
+
+#[test]
+fn a_damaged_frame_is_an_error_until_it_is_repaired() {
+    let sim = SimDisk::new(1);
+    let mut options = options();
+    options.journal.cache_bytes = 0;
+    let segment_bytes = options.journal.segment_bytes;
+    let directory = Path::new("/node");
+    let engine = Engine::create(
+        Arc::new(sim.clone()),
+        directory,
+        &identity(1),
+        DatabaseId(9),
+        options,
+    )
+    .unwrap();
+    put(&engine, 1, 1_000);
+    put(&engine, 2, 1_000);
+    let position = engine.feed_after(TxnId(0)).unwrap();
+    let frames = engine.committed_frames(&position, usize::MAX).unwrap();
+
+    let start = engine.core.store().journal.position(LogIndex(0)).unwrap();
+    let segment = directory.join("g1/journal/00000000000000000001.seg");
+    sim.flip_bit(&segment, start.0 % segment_bytes + 500, 0);
+    let error = engine.committed_frames(&position, 1).unwrap_err();
+    assert!(
+        matches!(error, FeedError::Storage(StorageError::DamagedFrame { .. })),
+        "{error}"
+    );
+
+    engine.repair_frame(&frames[0]).unwrap();
+    assert_eq!(txns(&engine, position), [1, 2]);
 }
 
 type FeedModel = BTreeMap<Vec<u8>, Vec<u8>>;

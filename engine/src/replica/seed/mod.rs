@@ -62,6 +62,10 @@ mod receiver;
 mod source;
 
 #[cfg(test)]
+mod bounds_test;
+#[cfg(test)]
+mod manifest_test;
+#[cfg(test)]
 mod resume_test;
 #[cfg(test)]
 mod seed_test;

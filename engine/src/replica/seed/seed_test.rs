@@ -7,10 +7,11 @@ use calamus_disk::ids::{DatabaseId, Generation, LogIndex};
 use calamus_disk::{CrashChoice, Disk, RealDisk, SimDisk};
 
 use super::{SeedChunk, SeedError};
-use crate::engine::rig_test::{append, commit, create, identity, options};
+use crate::engine::rig_test::{append, commit, create, failing_reads, identity, options};
 use crate::engine::{Engine, EngineOptions};
 use crate::journal::JournalOptions;
 use crate::store::Published;
+use crate::tree::page::PAGE_BYTES;
 
 pub(super) fn disk() -> Arc<dyn Disk> {
     Arc::new(RealDisk::new())
@@ -585,4 +586,47 @@ fn seeding_requires_free_space() {
     to.set_space_limit(None);
     feed(&target, chunks).expect("there is space");
     assert_eq!(target.applied().digest, digest);
+}
+
+#[test]
+fn a_stream_that_ends_before_the_applied_state_is_rejected() {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+    let source = create(&disk, Path::new("/a"), 1);
+    let target = create(&disk, Path::new("/b"), 2);
+    put(&source, 1, 100);
+    source.checkpoint().unwrap();
+    let outdated = stream_of(&source);
+    put(&source, 2, 100);
+    source.checkpoint().unwrap();
+    catch_up(&source, &target);
+
+    let error = feed(&target, outdated).unwrap_err();
+    assert!(
+        matches!(&error, SeedError::Stream(what) if what.contains("this node has applied")),
+        "{error}"
+    );
+    assert_eq!(target.applied(), source.applied());
+    assert!(!disk.exists(Path::new("/b/g2")).unwrap());
+    feed(&target, stream_of(&source)).expect("a good stream");
+}
+
+#[test]
+fn a_seed_that_cannot_be_read_back_is_a_fault_of_the_disk_and_is_removed() {
+    // Only the verification reads several pages at once.
+    let disk = failing_reads(&SimDisk::new(1), libc::EIO, |path, bytes| {
+        path.ends_with("b/g2/data") && bytes.end - bytes.start > PAGE_BYTES as u64
+    });
+    let source = create(&disk, Path::new("/a"), 1);
+    let target = create(&disk, Path::new("/b"), 2);
+    put(&source, 1, 100);
+    source.checkpoint().unwrap();
+    let before = target.applied();
+
+    let error = feed(&target, stream_of(&source)).unwrap_err();
+    assert!(
+        matches!(&error, SeedError::Storage(error) if error.is_unreadable()),
+        "{error}"
+    );
+    assert_eq!(target.applied(), before);
+    assert!(!disk.exists(Path::new("/b/g2")).unwrap());
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use calamus_disk::ids::{LogId, LogIndex, PageNumber};
 
 use super::{SeedChunk, SeedError, SeedManifest};
-use crate::engine::{Core, Engine, Pin, PinError};
+use crate::engine::{Core, Engine, Pin};
 use crate::journal::LogEnd;
 use crate::store::{AppliedState, Store, offset_of};
 use crate::tree::page::PAGE_BYTES;
@@ -156,12 +156,11 @@ impl Engine {
         let next_frame = sent.next_index();
         let pin = match Pin::at(&self.core, &store, "seeding", next_frame, hold_bytes) {
             Ok(pin) => pin,
-            Err(PinError::Purged { oldest, .. }) => {
+            Err(oldest) => {
                 return cannot(format!(
                     "it needs frame {next_frame}, but the journal begins with frame {oldest}"
                 ));
             }
-            Err(error) => return cannot(error.to_string()),
         };
         if !journal_contains(&store, sent) {
             return cannot(format!(
