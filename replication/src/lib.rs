@@ -67,6 +67,10 @@ pub mod types;
 pub mod version;
 
 #[cfg(test)]
+mod disk_reads_test;
+#[cfg(test)]
+mod test_log;
+#[cfg(test)]
 mod test_requests;
 #[cfg(test)]
 mod tests;

@@ -8,7 +8,7 @@ pub(crate) use calamus_replication::disk_reads::blocking;
 /// The size of one read, and so of one message, unless a single frame is larger.
 pub(crate) const READ_BYTES: usize = 256 << 10;
 
-/// Reads the first of the frames in `from..until`. The result is empty if `from` is purged.
+/// Reads the first of the frames in `from..until`. It fails if `from` is purged.
 pub(crate) async fn read_frames(
     engine: &Engine,
     from: u64,
@@ -17,12 +17,5 @@ pub(crate) async fn read_frames(
     let from = LogIndex(from);
     let until = LogIndex(until);
     let read = move |engine: &Engine| engine.read_frames(from, until, READ_BYTES);
-    let mut frames = disk_reads::read(engine, read).await?;
-    if frames
-        .first()
-        .is_some_and(|first| first.log_id().index != from)
-    {
-        frames.clear();
-    }
-    Ok(frames)
+    disk_reads::read(engine, read).await
 }

@@ -49,14 +49,22 @@
 
 mod disk_work;
 mod embedded;
+#[cfg(test)]
+mod embedded_test;
 mod feed;
 #[doc(hidden)]
 pub mod follow;
 mod history;
+#[cfg(test)]
+mod history_test;
 #[doc(hidden)]
 pub mod links;
 #[doc(hidden)]
 pub mod registry;
+#[cfg(test)]
+mod registry_test;
+#[cfg(test)]
+mod rig_test;
 #[doc(hidden)]
 pub mod role;
 #[doc(hidden)]

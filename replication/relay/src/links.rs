@@ -208,3 +208,43 @@ fn describe(sources: &[String], answers: &[Result<Ids, Status>]) -> String {
         });
     lines.collect::<Vec<_>>().join("; ")
 }
+
+#[cfg(test)]
+mod tests {
+    use calamus_tls::Certificate;
+
+    use super::*;
+    use crate::rig_test::Site;
+
+    /// A certificate in DER, for `OU=calamus-replica, CN=r1`.
+    const OF_REPLICA: &str = "\
+        3081f53081a8020101300506032b6570302731183016060355040b0c0f63616c616d75732d7265706c696361\
+        310b300906035504030c027231301e170d3237303130393036313034335a170d323730313130303631303433\
+        5a302731183016060355040b0c0f63616c616d75732d7265706c696361310b300906035504030c027231302a\
+        300506032b65700321000b15081d7899c16f704aeebc6f4f0922305bbad751c5de69879adece4f8242793005\
+        06032b65700341002e23d4053689755ee48b5a238f9cc47f5896966714442f590175c56c2be2cfb110143332\
+        f69482e62963631e4f02b5772438c0d10be885545aa3babdb66ad607";
+
+    /// A replica could forge frames, and a stand-by may become the cluster.
+    #[test]
+    fn a_link_to_nodes_refuses_the_certificate_of_a_replica() {
+        let mut certificate = Certificate::parse(&hex::decode(OF_REPLICA).unwrap()).unwrap();
+        let Links { check, .. } = Links::to_nodes(Dialer::default());
+        let why = check(&certificate).unwrap_err();
+        assert_eq!(why, "it is a replica, and a node is needed");
+        certificate.is_replica = false;
+        check(&certificate).unwrap();
+    }
+
+    #[test]
+    fn a_replica_takes_no_revoked_replica_for_its_parent() {
+        let certificate = Certificate::parse(&hex::decode(OF_REPLICA).unwrap()).unwrap();
+        let site = Site::new(1);
+        let engine = Arc::new(site.engine.clone());
+        let Links { check, .. } = Links::to_all(Dialer::default(), &engine);
+        check(&certificate).unwrap();
+        site.put(registry::TREE, "revoked/r1", b"");
+        let why = check(&certificate).unwrap_err();
+        assert!(why.contains("is revoked"), "{why}");
+    }
+}

@@ -369,7 +369,12 @@ async fn write(node: &Node, key: String, value: Option<Vec<u8>>) -> Result<(), T
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use calamus_disk::{CrashChoice, Fault, Trouble};
+
     use super::*;
+    use crate::rig_test::{Site, options};
 
     #[test]
     fn golden_bytes_of_a_switch() {
@@ -392,5 +397,27 @@ mod tests {
         let stored = standby.encode_to_vec();
         assert_eq!(stored, b"\x0a\x02s1\x12\x03h:1\x22\x01c\x28\x05\x30\x07");
         assert_eq!(unfenced_key(&standby), "unfenced/s1/0000000000000007/h:1");
+    }
+
+    #[test]
+    fn no_replica_is_allowed_while_the_tree_cannot_be_read() {
+        let site = Site::new(0);
+        site.write(TREE);
+        site.engine.checkpoint().unwrap();
+        let disk = site.disk.crash(CrashChoice::KeepAll);
+        let mut options = options();
+        options.page_cache_bytes = Some(8 << 20);
+        let opened = Engine::open(Arc::new(disk.clone()), &site.directory.path, options);
+        let (engine, _) = opened.unwrap();
+
+        disk.plan(Trouble::new(Fault::FailRead).times(u64::MAX));
+        let why = check_allowed(&engine, "r1").unwrap_err();
+        assert!(why.contains("revoked replicas cannot be read"), "{why}");
+        let why = check_chosen(&engine, "r1").unwrap_err();
+        assert!(why.contains("allowed replicas cannot be read"), "{why}");
+
+        disk.forget_troubles();
+        check_allowed(&engine, "r1").unwrap();
+        check_chosen(&engine, "r1").unwrap();
     }
 }

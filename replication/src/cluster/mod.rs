@@ -12,6 +12,8 @@
 
 pub(crate) mod discovery;
 pub(crate) mod introduce;
+#[cfg(test)]
+mod introduce_test;
 pub mod membership;
 pub(crate) mod repair;
 pub mod seeding;

@@ -18,6 +18,9 @@
 //! A wrong digest and damaged journal blocks other than frames cannot be repaired. The log explains
 //! what to do.
 
+#[cfg(test)]
+mod repair_test;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -155,7 +158,7 @@ async fn repair_all(engine: &Engine, core: &Core, round: usize) -> Attempt {
         }
     }
     if engine.has_outdated_damage() {
-        overwrite_damage(engine.clone()).await;
+        overwrite_damage(engine).await;
     }
     attempt
 }
@@ -173,16 +176,30 @@ fn blocks_commits(engine: &Engine, core: &Core, frame: LogId, lacking: &[RaftId]
     is_quorum(membership.membership().get_joint_config(), needs_frame)
 }
 
-async fn overwrite_damage(engine: Engine) {
-    match tokio::task::spawn_blocking(move || engine.checkpoint()).await {
-        Ok(Ok(_)) => {}
-        Ok(Err(error)) => tracing::warn!(%error, "cannot overwrite a damaged page"),
-        Err(panic) => tracing::error!(%panic, "a repair panicked"),
+/// Runs one step of a repair on a blocking thread. Returns `None` if it panics, so that other damage
+/// is still repaired.
+async fn run_step<T: Send + 'static>(
+    engine: &Engine,
+    step: impl FnOnce(&Engine) -> T + Send + 'static,
+) -> Option<T> {
+    let engine = engine.clone();
+    match tokio::task::spawn_blocking(move || step(&engine)).await {
+        Ok(result) => Some(result),
+        Err(panic) => {
+            tracing::error!(%panic, "a repair panicked");
+            None
+        }
+    }
+}
+
+async fn overwrite_damage(engine: &Engine) {
+    if let Some(Err(error)) = run_step(engine, Engine::checkpoint).await {
+        tracing::warn!(%error, "cannot overwrite a damaged page");
     }
 }
 
 /// The result of asking all members for a page.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fetched {
     Repaired,
     /// A member did not respond, or a copy cannot be verified yet.
@@ -227,11 +244,12 @@ impl Donors<'_> {
             };
             copies.rotate_left(first);
             for copy in copies {
-                let engine = self.engine.clone();
-                let offered =
-                    tokio::task::spawn_blocking(move || engine.repair_page(number, &copy)).await;
+                let offer = move |engine: &Engine| engine.repair_page(number, &copy);
+                let Some(offered) = run_step(self.engine, offer).await else {
+                    continue;
+                };
                 match offered {
-                    Ok(Ok(())) => {
+                    Ok(()) => {
                         tracing::warn!(
                             page = %number,
                             from = %member.0,
@@ -239,14 +257,14 @@ impl Donors<'_> {
                         );
                         return Fetched::Repaired;
                     }
-                    Ok(Err(RepairError::NotDamaged(_))) => return Fetched::Repaired,
-                    Ok(Err(RepairError::NotKnownYet(_))) => {
+                    Err(RepairError::NotDamaged(_)) => return Fetched::Repaired,
+                    Err(RepairError::NotKnownYet(_)) => {
                         self.scrub().await;
                         return Fetched::NotYet;
                     }
                     // The engine verifies this copy once the other pages have been offered.
-                    Ok(Err(RepairError::Kept(_))) => return Fetched::NotYet,
-                    Ok(Err(error)) => {
+                    Err(RepairError::Kept(_)) => return Fetched::NotYet,
+                    Err(error) => {
                         tracing::info!(
                             page = %number,
                             from = %member.0,
@@ -254,7 +272,6 @@ impl Donors<'_> {
                             "a copy of a page was rejected"
                         )
                     }
-                    Err(panic) => tracing::error!(page = %number, %panic, "a repair panicked"),
                 }
             }
         }
@@ -267,8 +284,7 @@ impl Donors<'_> {
         if self.engine.scrub_status().expected_pass.is_some() {
             return self.engine.hurry_scrub();
         }
-        let engine = self.engine.clone();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.scrub_now()).await {
+        if let Some(Err(error)) = run_step(self.engine, Engine::scrub_now).await {
             tracing::warn!(%error, "a scrub failed");
         }
     }
@@ -309,9 +325,12 @@ impl Donors<'_> {
             let Ok(frame) = types::frame_from_wire(raw) else {
                 continue;
             };
-            let engine = self.engine.clone();
-            match tokio::task::spawn_blocking(move || engine.repair_frame(&frame)).await {
-                Ok(Ok(())) => {
+            let offer = move |engine: &Engine| engine.repair_frame(&frame);
+            let Some(offered) = run_step(self.engine, offer).await else {
+                continue;
+            };
+            match offered {
+                Ok(()) => {
                     tracing::warn!(
                         frame = %log_id,
                         from = %member.0,
@@ -319,8 +338,8 @@ impl Donors<'_> {
                     );
                     return Ok(());
                 }
-                Ok(Err(RepairError::NotDamaged(_))) => return Ok(()),
-                Ok(Err(error)) => {
+                Err(RepairError::NotDamaged(_)) => return Ok(()),
+                Err(error) => {
                     tracing::warn!(
                         frame = %log_id,
                         from = %member.0,
@@ -328,7 +347,6 @@ impl Donors<'_> {
                         "a copy of a frame was rejected"
                     )
                 }
-                Err(panic) => tracing::error!(frame = %log_id, %panic, "a repair panicked"),
             }
         }
         Err(lacking)

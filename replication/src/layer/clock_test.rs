@@ -50,6 +50,24 @@ fn a_new_leader_gives_the_full_time_again() {
 }
 
 #[test]
+fn a_renewal_a_grant_and_a_restart_each_forget_the_inherited_idle_time() {
+    let events: [fn(&mut LeaseClock); 3] = [
+        |clock| clock.renew(at(100), 1),
+        |clock| clock.grant(at(100), 1, TxnId(1)),
+        |clock| clock.restart(at(100), []),
+    ];
+    for event in events {
+        let mut clock = LeaseClock::default();
+        clock.restart(at(0), [1]);
+        clock.inherit([(1, at(3000))]);
+        assert_eq!(clock.remaining(at(100), 1, TTL), at(900));
+        event(&mut clock);
+        assert_eq!(clock.remaining(at(100), 1, TTL), TTL);
+        assert_eq!(first_due(&mut clock, 100), 2200);
+    }
+}
+
+#[test]
 fn an_id_that_another_leader_has_granted_again_gets_its_new_time() {
     let mut clock = LeaseClock::default();
     clock.grant(at(0), 1, TxnId(1));

@@ -38,6 +38,8 @@ struct Request {
     /// The response is the remaining time of this lease, in milliseconds.
     #[prost(uint64, optional, tag = "5")]
     describe: Option<u64>,
+    #[prost(bool, tag = "6")]
+    restart_all: bool,
 }
 
 struct Timed(Arc<Mutex<LeaseTimes>>);
@@ -62,6 +64,9 @@ impl Layer for Timed {
                 txn.delete(TREE, &id.to_be_bytes())?;
                 times.end(txn, id)?;
             }
+        }
+        if request.restart_all {
+            times.restart_all(txn)?;
         }
         if request.store {
             times.store(txn)?;
@@ -235,4 +240,33 @@ fn a_leader_that_begins_again_in_its_term_ignores_a_mark_whose_delete_is_on_its_
     assert_eq!(leader.remaining(0), TTL);
     assert!(leader.remaining(1) < TTL * 2 / 3);
     assert!(leader.remaining(LAST) < TTL * 2 / 3);
+}
+
+#[test]
+fn a_new_grant_or_a_restart_of_all_leases_leaves_no_idle_time_to_any_leader() {
+    let mut leader = Leader::new();
+    leader.fail_over();
+    leader.pass(TTL / 2);
+    leader.fail_over();
+    leader.call(Request {
+        grant: vec![0, LAST],
+        ..Request::default()
+    });
+    leader.pass(TICK);
+    leader.fail_over();
+    assert_eq!([0, LAST].map(|id| leader.remaining(id)), [TTL; 2]);
+    assert!(leader.remaining(1) < TTL * 2 / 3);
+
+    // The walk has not reached the last leases yet.
+    leader.rig.now += TICK;
+    leader.call(Request {
+        restart_all: true,
+        ..Request::default()
+    });
+    assert_eq!([1, LAST - 1].map(|id| leader.remaining(id)), [TTL; 2]);
+    leader.pass(5 * TICK);
+    leader.fail_over();
+    for id in [1, 2, LAST - 1] {
+        assert!(leader.remaining(id) >= TTL - 5 * TICK);
+    }
 }

@@ -113,7 +113,13 @@ mod clock_test;
 #[cfg(test)]
 mod feed_test;
 #[cfg(test)]
+mod idle_test;
+#[cfg(test)]
 mod lease_times_test;
+#[cfg(test)]
+mod led_time_test;
+#[cfg(test)]
+mod previous_test;
 
 use std::sync::Arc;
 use std::time::Duration;

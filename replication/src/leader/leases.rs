@@ -17,6 +17,8 @@
 //! use them there, and they end with their keys after their time to live.
 
 pub(super) mod held;
+#[cfg(test)]
+mod leases_test;
 pub(crate) mod older_leader;
 pub(super) mod state;
 

@@ -26,6 +26,11 @@ pub mod rig;
 pub mod sessions;
 mod state;
 
+#[cfg(test)]
+mod dump_test;
+#[cfg(test)]
+mod layers_test;
+
 /// Reads the values that puts and deletes have replaced, in the trees that keep them.
 pub mod previous {
     pub use crate::layer::previous::{TREE, are_kept, before};

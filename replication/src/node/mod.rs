@@ -39,6 +39,8 @@ mod succession;
 mod writes;
 
 #[cfg(test)]
+mod forwarded_test;
+#[cfg(test)]
 mod reads_test;
 
 use std::sync::Arc;

@@ -1,10 +1,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_disk::ids::LogId;
+use calamus_disk::ids::{LogId, Term};
+use calamus_engine::journal::Payload;
 use calamus_kernel::simulated;
+use futures::future::BoxFuture;
+use tokio::sync::{oneshot, watch};
 
 use super::reads::Reads;
+use crate::consensus::{Consensus, Leadership, Proposed, QuorumSpace, ReadIndexError};
 use crate::error::{Outcome, reason};
 use crate::leader::merger::test_consensus::TestConsensus;
 use crate::leader::merger::{Merger, MergerOptions};
@@ -134,4 +138,58 @@ async fn waiting_reads_fail_when_the_node_stops() {
     }
     reads.stop();
     assert_eq!(waits.await.unwrap_err().reason, reason::STOPPING);
+}
+
+/// A node that is one entry behind its read index, and that waits only so long for it.
+struct Behind(Arc<TestConsensus>, Duration);
+
+impl Consensus for Behind {
+    fn read_index(
+        &self,
+        _: Option<Term>,
+    ) -> BoxFuture<'static, Result<Option<LogId>, ReadIndexError>> {
+        let applied = self.0.engine.applied().log_id;
+        let next = applied.map_or(0, |applied| applied.index.0 + 1);
+        Box::pin(async move { Ok(Some(LogId::new(1, next))) })
+    }
+
+    fn wait_applied(
+        &self,
+        log_id: Option<LogId>,
+    ) -> BoxFuture<'static, Result<(), ReadIndexError>> {
+        let waited = self.1;
+        let applied = tokio::time::timeout(waited, self.0.wait_applied(log_id));
+        Box::pin(async move {
+            applied
+                .await
+                .map_err(|_| ReadIndexError::Timeout { waited })?
+        })
+    }
+
+    fn propose(&self, term: Term, payload: Payload) -> oneshot::Receiver<Proposed> {
+        self.0.propose(term, payload)
+    }
+
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.0.leadership()
+    }
+
+    fn quorum_space(&self) -> QuorumSpace {
+        self.0.quorum_space()
+    }
+}
+
+#[simulated]
+async fn a_read_waits_until_its_read_index_is_applied_or_fails() {
+    let consensus = TestConsensus::new();
+    let behind = Arc::new(Behind(consensus.clone(), LONG / 2));
+    let reads = Reads::start(consensus.engine.clone(), behind, None);
+    let error = reads.linearizable(LONG).await.err().unwrap();
+    assert_eq!(error.reason, reason::TIMEOUT);
+
+    let mut read = std::pin::pin!(reads.linearizable(LONG));
+    let early = tokio::time::timeout(LONG / 10, &mut read).await;
+    assert!(early.is_err());
+    commit(&consensus, "k").await;
+    assert_eq!(read.await.unwrap().txn_id().0, 1);
 }

@@ -5,6 +5,7 @@ use calamus_proto::v1::{Consistency, FreezeResponse, TxnRequest, TxnResponse};
 use super::forward::{self, ForwardingStats};
 use super::{Node, status};
 use crate::consensus::Leadership;
+use crate::disk_reads;
 use crate::error::{TxnError, reason};
 use crate::leader::execute;
 use crate::leader::leases::older_leader::Renames;
@@ -96,10 +97,8 @@ impl Node {
     #[calamus_proto::compiled_once]
     async fn check_renames(&self, renames: Renames) -> Result<(), TxnError> {
         let (state, _) = self.read(Consistency::Linearizable).await?;
-        match tokio::task::spawn_blocking(move || renames.check(&state)).await {
-            Ok(checked) => Ok(checked?),
-            Err(error) => Err(TxnError::not_committed(reason::STORAGE, error.to_string())),
-        }
+        disk_reads::blocking(move || renames.check(&state)).await?;
+        Ok(())
     }
 
     /// Stops admitting transactions and waits for those in flight, or resumes admission.

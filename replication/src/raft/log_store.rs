@@ -100,9 +100,7 @@ impl SwitchGate {
             if ready() {
                 return Ok(());
             }
-            if changes.changed().await.is_err() {
-                return Err(io::Error::other("the node is stopping"));
-            }
+            changes.changed().await.expect("the gate holds the sender");
         }
     }
 }
@@ -354,19 +352,18 @@ impl LogReader {
         if start >= end {
             return Ok(Vec::new());
         }
-        let is_start = |frame: &Frame| frame.log_id().index == start;
         let read_bytes = tuned("raft.read_bytes", READ_BYTES);
         let frames = match self.engine.read_frames(start, end, read_bytes) {
-            Ok(frames) if frames.first().is_some_and(is_start) => frames,
-            _ if !self.holds(start) => return Ok(Vec::new()),
-            Ok(frames) => {
-                let found = frames.first().map(|frame| frame.log_id().to_string());
-                return Err(io::Error::other(format!(
-                    "the journal returned {found:?} instead of entry {start}"
-                )));
-            }
+            // After a truncation there are none, even if a new leader has sent `start` again since.
+            Ok(frames) => frames,
+            Err(_) if !self.holds(start) => return Ok(Vec::new()),
             Err(error) => return Err(storage_error(error)),
         };
+        let is_start = |frame: &Frame| frame.log_id().index == start;
+        assert!(
+            frames.first().is_none_or(is_start),
+            "a read of the journal begins at its start, {start}"
+        );
         frames
             .into_iter()
             .map(|frame| Entry::from_frame(frame).map_err(io::Error::other))

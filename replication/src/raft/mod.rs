@@ -72,5 +72,14 @@ mod timers;
 pub(crate) mod view;
 pub(crate) mod vote_saves;
 
+#[cfg(test)]
+mod client_test;
+#[cfg(test)]
+mod log_store_test;
+#[cfg(test)]
+mod rounds_test;
+#[cfg(test)]
+mod state_machine_test;
+
 #[doc(hidden)]
 pub use state_machine::apply_frame;

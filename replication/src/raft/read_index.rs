@@ -172,10 +172,10 @@ impl Core {
         let reached = applied.wait_for(is_reached);
         tokio::select! {
             biased;
-            reached = reached => match reached {
-                Ok(_) => Ok(()),
-                Err(_) => Err(ReadIndexError::Stopped { why: "shut down".to_owned() }),
-            },
+            reached = reached => {
+                reached.expect("the core holds the sender");
+                Ok(())
+            }
             () = self.stopped() => {
                 let why = self.stop.get().unwrap_or_else(|| "the consensus ended".to_owned());
                 Err(ReadIndexError::Stopped { why })

@@ -202,7 +202,7 @@ impl StateMachine {
                 let why = format!("the seeded generation is not usable: {error}");
                 Err(self.fail_with_cause(cause, why))
             }
-            Err(panic) => Err(self.fail(format!("switching generations panicked: {panic}"))),
+            Err(error) => Err(self.fail(format!("switching generations failed: {error}"))),
         }
     }
 }

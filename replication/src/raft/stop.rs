@@ -66,9 +66,11 @@ impl Core {
     /// Like [`Self::shutdown`], for a known cause.
     pub(crate) async fn shutdown_with_cause(&self, cause: StopCause, why: &str) {
         self.stop.set_with_cause(cause, why);
-        match tokio::time::timeout(SHUTDOWN_LIMIT, self.raft.shutdown()).await {
+        match tokio::time::timeout(SHUTDOWN_LIMIT, self.raft.try_shutdown()).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::error!(%error, "the consensus failed during shutdown"),
+            Ok(Err(error)) => {
+                tracing::error!(%error, "the consensus has failed before it was shut down")
+            }
             Err(_) => tracing::error!("the consensus cannot shut down: a disk operation hangs"),
         }
     }

@@ -237,6 +237,24 @@ fn only_the_owner_uses_a_session() {
 }
 
 #[simulated]
+fn the_check_of_an_owner_keeps_to_the_timeout_of_its_request() {
+    let mut cluster = TestCluster::start(2);
+    // Only a quorum can show that this session does not exist.
+    let unknown = tagged(open(&cluster) + 1, 1).owner(OWNER);
+    let leader = cluster.leader_index();
+    cluster.nodes[1 - leader].kill();
+
+    let node = &cluster.nodes[leader];
+    let hasty = unknown.timeout(Duration::from_millis(30));
+    let answer = node.on(node.node().call_with::<Tickets>(&"take".to_owned(), hasty));
+    let error = answer.expect_err("there is no quorum");
+    assert_eq!(error.outcome, Outcome::NotCommitted);
+    assert_eq!((error.reason, error.retryable), (reason::TIMEOUT, true));
+    assert!(error.message.contains("the session's owner"), "{error}");
+    cluster.close();
+}
+
+#[simulated]
 fn a_request_that_timed_out_is_repeated_safely() {
     let cluster = TestCluster::start(1);
     let node = cluster.leader();

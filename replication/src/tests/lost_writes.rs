@@ -1,33 +1,21 @@
 //! A follower stops, and says why, if its leader lacks entries that it has applied.
 
 use calamus_disk::ids::{LogId, RaftId};
-use calamus_engine::journal::{CHAIN_START, Frame, FrameKind, Payload};
 use calamus_kernel::simulated;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 use tonic::{Code, Status};
 
 use super::cluster::{TestNode, retry};
+use super::engines::blank_frames;
 use super::support::CLUSTER;
 use crate::options::NodeConfig;
 use crate::types;
 
 /// Sends blank entries of these terms from the start of the log, as the leader of `term`, and
 /// commits them.
-fn append(node: &TestNode, term: u64, terms: &[u64]) -> Result<(), Status> {
-    let mut chain = CHAIN_START;
-    let mut frames = Vec::new();
-    for (index, term) in (0..).zip(terms) {
-        let frame = Frame::encode(
-            FrameKind::Blank,
-            LogId::new(*term, index),
-            None,
-            chain,
-            Payload::new(bytes::Bytes::new()),
-        );
-        chain = frame.chain();
-        frames.push(frame);
-    }
+pub(super) fn append(node: &TestNode, term: u64, terms: &[u64]) -> Result<(), Status> {
+    let frames = blank_frames(terms);
     let leader = 200 + term;
     let request = wire::AppendRequest {
         envelope: Some(types::envelope(
@@ -85,4 +73,21 @@ fn only_a_current_leader_that_lacks_applied_entries_stops_the_node() {
         Some(LogId::new(3, 2)),
         "it keeps its entries"
     );
+}
+
+#[simulated]
+fn a_difference_in_any_applied_entry_stops_the_node() {
+    let leaders: [(u64, &[u64]); 4] = [(5, &[5]), (5, &[1, 3, 5]), (5, &[1, 2, 2]), (3, &[1, 1])];
+    for (term, terms) in leaders {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let node = TestNode::create(root.path(), "n1", 101, &NodeConfig::default());
+        append(&node, 3, &[1, 3, 3]).expect("accepted");
+        retry("the entries are applied", || {
+            let applied = *node.node().core().applied.borrow();
+            (applied == Some(LogId::new(3, 2))).then_some(())
+        });
+        let refusal = append(&node, term, terms).expect_err("an entry differs");
+        assert_eq!(refusal.code(), Code::DataLoss, "{terms:?}: {refusal}");
+        assert!(node.node().status().state.starts_with("stopped"));
+    }
 }

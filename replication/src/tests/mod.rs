@@ -1,18 +1,25 @@
 //! Integration tests of this crate, on real files. Their threads, clocks and sockets are simulated,
 //! except in the large seedings, which mostly compute.
 
+mod ages;
 mod append_stream;
+mod calls;
 mod cluster;
 mod damage;
 mod disk;
 mod elections;
+pub(crate) mod engines;
 mod forwarding;
 mod full_disk;
+mod gates;
 mod groups;
 mod heartbeats;
+mod introductions;
 mod layers;
 mod lost_writes;
 mod membership;
+mod membership_faults;
+mod membership_races;
 mod pulses;
 mod questions;
 mod refusals;
@@ -21,12 +28,14 @@ mod replication;
 mod restarts;
 mod restoring;
 mod rounds;
-mod scripted;
+pub(crate) mod scripted;
 mod search;
 mod seeding;
+mod seeding_faults;
 mod sessions;
 mod sources;
 mod stuck_leader;
 mod suite;
 pub(crate) mod support;
+mod uncertain_ends;
 mod votes;

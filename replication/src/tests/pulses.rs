@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use calamus_disk::ids::{ClusterId, RaftId};
 use calamus_harness::ports::free_address;
-use calamus_harness::proxy::{AtHeal, Connections, Fault, ProxyMesh};
+use calamus_harness::proxy::{AtHeal, Connections, Directions, Fault, ProxyMesh};
 use calamus_kernel::simulated;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::raft_client::RaftClient;
@@ -32,6 +32,10 @@ struct Proxied {
 
 impl Proxied {
     fn start() -> Self {
+        Self::with_answer_limit(TIMEOUT * 2)
+    }
+
+    fn with_answer_limit(answer_limit: Duration) -> Self {
         let runtime = Runtime::new().expect("threads");
         let root = tempfile::tempdir().expect("a temporary directory");
         let addresses = NAMES.map(|_| free_address().expect("a free port"));
@@ -45,7 +49,7 @@ impl Proxied {
             // No lease ends, and no leader gives up by itself, while the test waits.
             let config = NodeConfig {
                 election_timeout: Duration::from_secs(1)..TIMEOUT * 2,
-                answer_limit: TIMEOUT * 2,
+                answer_limit,
                 read_patience: TIMEOUT,
                 reach: Reach::new(routes.collect()),
                 ..NodeConfig::default()
@@ -217,6 +221,40 @@ fn followers_that_lose_the_leader_in_turn_change_no_term() {
             (!doubts() && member.election.pulses.trusts(&vote)).then_some(())
         });
     }
+    proxied.cluster.close();
+}
+
+/// Each outage is long enough for the leader to give a stream up, and too short for HTTP/2's pings
+/// to end its connection.
+#[simulated]
+fn streams_that_the_leader_has_given_up_send_nothing_after_the_outage() {
+    let answer_limit = NodeConfig::default().answer_limit;
+    let proxied = Proxied::with_answer_limit(answer_limit);
+    let leader = proxied.wait_for_pulses(Duration::ZERO);
+    let link = proxied.mesh.proxy(NAMES[leader], NAMES[(leader + 1) % 3]);
+    let set = |fault| {
+        proxied
+            .runtime
+            .block_on(link.set(fault))
+            .expect("it listens")
+    };
+    // All pauses are in simulated time.
+    let idle_bytes = || {
+        std::thread::sleep(Duration::from_secs(5));
+        let before = link.counters().bytes_to_target;
+        std::thread::sleep(Duration::from_secs(5));
+        link.counters().bytes_to_target - before
+    };
+
+    let at_first = idle_bytes();
+    for _ in 0..3 {
+        set(Fault::blackhole(Directions::Both, AtHeal::Deliver));
+        std::thread::sleep(answer_limit + Duration::from_secs(1));
+        set(Fault::pass());
+        let now = idle_bytes();
+        assert!(now < at_first * 5 / 4, "{at_first} bytes, and then {now}");
+    }
+    assert_eq!(proxied.cluster.leader_index(), leader);
     proxied.cluster.close();
 }
 

@@ -10,6 +10,7 @@ use tonic::transport::Channel;
 
 use super::cluster::TestNode;
 use super::support::CLUSTER;
+use crate::error::NodeError;
 use crate::options::NodeConfig;
 use crate::types;
 
@@ -195,6 +196,41 @@ fn a_vote_that_is_not_the_senders_is_refused() {
         );
     });
     lone.assert_untouched();
+}
+
+#[simulated]
+fn a_node_asks_for_votes_only_for_itself() {
+    let lone = lone();
+    let vote = wire::Vote {
+        term: 5,
+        node_id: 78,
+        committed: false,
+    };
+    lone.node.on(async {
+        let mut client = lone.client().await;
+        let pre_vote = client.pre_vote(lone.vote(vote, false)).await;
+        let vote = client.vote(lone.vote(vote, false)).await;
+        for status in [pre_vote.expect_err("refused"), vote.expect_err("refused")] {
+            assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
+            assert!(status.message().contains("asks for votes for"), "{status}");
+        }
+    });
+    lone.assert_untouched();
+}
+
+#[simulated]
+fn a_node_with_the_log_of_a_leader_begins_no_cluster() {
+    let lone = lone();
+    lone.node
+        .on(lone.send(lone.append(frames())))
+        .expect("right");
+    let error = lone
+        .node
+        .on(lone.node.node().bootstrap())
+        .expect_err("refused");
+    assert!(matches!(error, NodeError::Refused(_)), "{error}");
+    assert!(error.to_string().contains("with an empty log"), "{error}");
+    assert_eq!(lone.node.engine().log_state().last, Some(LogId::new(1, 1)));
 }
 
 #[simulated]

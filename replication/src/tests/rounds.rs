@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use calamus_kernel::simulated;
 use futures::{FutureExt, poll};
+use openraft::ChangeMembers;
 use tokio::runtime::Runtime;
 
 use super::cluster::{TestNode, retry};
@@ -161,4 +162,33 @@ fn an_injected_read_index_without_a_quorum_is_found() {
         matches!(read, Ok(Ok(_))),
         "the injected fault has no effect, so the test above proves nothing: {read:?}"
     );
+}
+
+/// The first removal is one entry, and needs the voter that stays. The second one passes through a
+/// joint membership, and needs one of the voters that leave.
+#[simulated]
+fn a_round_needs_a_quorum_of_each_set_of_voters_in_an_uncommitted_membership() {
+    for removed in [BTreeSet::from([103]), BTreeSet::from([102, 103])] {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let runtime = Runtime::new().expect("threads");
+        let (node, peers) = leader_of_scripted(root.path(), NodeConfig::default(), &runtime);
+        node.put("warm", b"up").expect("it leads");
+        peers[..removed.len()].iter().for_each(ScriptedPeer::hold);
+
+        let core = node.node().core();
+        let before = core.membership();
+        let raft = core.raft.clone();
+        let removal = ChangeMembers::RemoveVoters(removed);
+        drop(node.spawn(async move { raft.change_membership(removal, false).await }));
+        retry("the change is in the log", || {
+            (core.membership() != before).then_some(())
+        });
+
+        let read = |limit| {
+            node.on(async { tokio::time::timeout(limit, core.leader_read_index(None)).await })
+        };
+        assert!(read(Duration::from_secs(1)).is_err());
+        peers[0].let_heartbeats();
+        assert!(matches!(read(TIMEOUT), Ok(Ok(_))));
+    }
 }

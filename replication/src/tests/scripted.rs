@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::ids::LogId;
+use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response;
 use calamus_proto::raft::v1::raft_server::{Raft, RaftServer};
@@ -16,6 +17,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::election::uncertain_end::is_question;
 use crate::types;
 
 const PLENTY: usize = 1 << 40;
@@ -28,9 +30,33 @@ pub(super) struct Arrived {
     pub(super) frames: usize,
 }
 
+/// What a peer sends for a repair or a seeding. It refuses the calls for which it has `None`.
+#[derive(Default)]
+pub(crate) struct Supplies {
+    /// The data file from which it takes a page.
+    pub(crate) data_file: Option<bytes::Bytes>,
+    /// The answer to every request for a frame.
+    pub(crate) frame: Option<wire::RawFrame>,
+    /// The next seed stream. Those after it are empty.
+    pub(crate) seed: Option<Vec<wire::SeedChunk>>,
+    /// Whether requests for pages get no answer.
+    pub(crate) hangs: bool,
+}
+
+/// How a peer answers a node that starts.
+#[derive(Default)]
+pub(super) struct Introductions {
+    /// So many calls fail first.
+    pub(super) failures: usize,
+    pub(super) delay: Duration,
+    pub(super) contradiction: String,
+}
+
 #[derive(Clone)]
-pub(super) struct ScriptedPeer {
-    pub(super) address: String,
+pub(crate) struct ScriptedPeer {
+    pub(crate) address: String,
+    pub(crate) supplies: Arc<Mutex<Supplies>>,
+    pub(super) introductions: Arc<Mutex<Introductions>>,
     arrived: Arc<Mutex<Vec<Arrived>>>,
     /// The number of appends that may be answered, counted from the first.
     answered: watch::Sender<usize>,
@@ -43,16 +69,20 @@ pub(super) struct ScriptedPeer {
     heartbeat_delay: Arc<Mutex<Duration>>,
     refuses_heartbeats: Arc<Mutex<bool>>,
     has_seen_transfer: Arc<Mutex<bool>>,
+    /// The next answers to a node with an uncertain end, in reverse.
+    survey_answers: Arc<Mutex<Vec<Option<wire::VoteResponse>>>>,
 }
 
 impl ScriptedPeer {
     /// Starts a peer that responds to everything. It lives as long as the calling runtime.
-    pub(super) async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
             .await
             .expect("a free port");
         let peer = Self {
             address: listener.local_addr().expect("bound").to_string(),
+            supplies: Arc::default(),
+            introductions: Arc::default(),
             arrived: Arc::default(),
             answered: watch::Sender::new(PLENTY),
             voted_end: Arc::default(),
@@ -61,6 +91,7 @@ impl ScriptedPeer {
             heartbeat_delay: Arc::default(),
             refuses_heartbeats: Arc::default(),
             has_seen_transfer: Arc::default(),
+            survey_answers: Arc::default(),
         };
         let server = tonic::transport::Server::builder().add_service(RaftServer::new(peer.clone()));
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
@@ -110,6 +141,21 @@ impl ScriptedPeer {
     pub(super) fn set_log(&self, voted_end: Option<LogId>, entries: u64) {
         *self.voted_end.lock() = voted_end;
         *self.entries.lock() = entries;
+    }
+
+    /// Sets the answers to a node with an uncertain end. The last one repeats, and `None` is an
+    /// outage.
+    pub(super) fn answer_surveys(&self, mut answers: Vec<Option<wire::VoteResponse>>) {
+        answers.reverse();
+        *self.survey_answers.lock() = answers;
+    }
+
+    fn next_survey_answer(&self) -> Option<wire::VoteResponse> {
+        let mut answers = self.survey_answers.lock();
+        if answers.len() > 1 {
+            return answers.pop()?;
+        }
+        *answers.last()?
     }
 
     /// Whether the leader has announced a transfer of leadership, which this peer ignores.
@@ -171,7 +217,7 @@ type ScriptedStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl Raft for ScriptedPeer {
     type AppendStream = ScriptedStream<wire::AppendResponse>;
     type InstallSnapshotStream = ScriptedStream<wire::InstallSnapshotResponse>;
-    type SeedStream = ReceiverStream<Result<wire::SeedChunk, Status>>;
+    type SeedStream = ScriptedStream<wire::SeedChunk>;
 
     async fn append(
         &self,
@@ -250,6 +296,10 @@ impl Raft for ScriptedPeer {
         &self,
         request: Request<wire::VoteRequest>,
     ) -> Result<Response<wire::VoteResponse>, Status> {
+        if is_question(request.get_ref()) {
+            let answer = self.next_survey_answer().map(Response::new);
+            return answer.ok_or_else(|| Status::unavailable("a scripted outage"));
+        }
         self.vote(request).await
     }
 
@@ -279,7 +329,18 @@ impl Raft for ScriptedPeer {
         &self,
         _: Request<wire::IntroduceRequest>,
     ) -> Result<Response<wire::IntroduceResponse>, Status> {
-        Ok(Response::new(wire::IntroduceResponse::default()))
+        let (delay, contradiction) = {
+            let mut script = self.introductions.lock();
+            if script.failures > 0 {
+                script.failures -= 1;
+                return Err(Status::unavailable("a scripted outage"));
+            }
+            (script.delay, script.contradiction.clone())
+        };
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+        Ok(Response::new(wire::IntroduceResponse { contradiction }))
     }
 
     async fn read_index(
@@ -307,20 +368,34 @@ impl Raft for ScriptedPeer {
         &self,
         _: Request<wire::SeedRequest>,
     ) -> Result<Response<Self::SeedStream>, Status> {
-        Err(Status::unavailable("a scripted peer has no pages"))
+        let chunks = self.supplies.lock().seed.as_mut().map(std::mem::take);
+        let chunks = chunks.ok_or_else(|| Status::unavailable("a scripted peer has no pages"))?;
+        Ok(Response::new(futures::stream::iter(chunks).map(Ok).boxed()))
     }
 
     async fn fetch_page(
         &self,
-        _: Request<wire::FetchPageRequest>,
+        request: Request<wire::FetchPageRequest>,
     ) -> Result<Response<wire::FetchPageResponse>, Status> {
-        Err(Status::unavailable("a scripted peer has no pages"))
+        let hangs = self.supplies.lock().hangs;
+        if hangs {
+            std::future::pending::<()>().await;
+        }
+        let file = self.supplies.lock().data_file.clone();
+        let file = file.ok_or_else(|| Status::unavailable("a scripted peer has no pages"))?;
+        let offset = request.get_ref().page as usize * PAGE_BYTES;
+        let copies = vec![file.slice(offset..offset + PAGE_BYTES)];
+        Ok(Response::new(wire::FetchPageResponse { copies }))
     }
 
     async fn fetch_frame(
         &self,
         _: Request<wire::FetchFrameRequest>,
     ) -> Result<Response<wire::FetchFrameResponse>, Status> {
-        Err(Status::unavailable("a scripted peer has no frames"))
+        let frame = self.supplies.lock().frame.clone();
+        let frame = frame.ok_or_else(|| Status::unavailable("a scripted peer has no frames"))?;
+        Ok(Response::new(wire::FetchFrameResponse {
+            frame: Some(frame),
+        }))
     }
 }

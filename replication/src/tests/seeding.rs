@@ -4,16 +4,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use calamus_disk::LosingDisk;
 use calamus_disk::ids::{LogId, LogIndex};
-use calamus_disk::{LosingDisk, RealDisk};
-use calamus_engine::journal::{Frame, FrameKind};
 use calamus_engine::replica::Engine;
 use calamus_engine::replica::seed::{SeedChunk, SeedError};
 use calamus_kernel::simulated;
 use openraft::storage::RaftStateMachine;
 use tokio::sync::watch;
 
-use super::cluster::{TREE, TestCluster, retry};
+use super::cluster::{TestCluster, retry};
+use super::engines::{append, commit, engine};
 use super::replication::{purge_past, write_range};
 use super::support;
 use crate::options::NodeConfig;
@@ -22,44 +22,6 @@ use crate::raft::state_machine::{Seeded, StateMachine, Ticket, meta_of};
 use crate::raft::stop_reason::StopReason;
 use crate::raft::view::RaftRole;
 use crate::types::to_log_id;
-
-fn engine(root: &Path, name: &str) -> Engine {
-    support::create(
-        Arc::new(RealDisk::new()),
-        &root.join(name),
-        &support::identity(1, name, "nowhere:1"),
-    )
-}
-
-fn append(engine: &Engine, frames: Vec<Frame>) {
-    let (done, durable) = std::sync::mpsc::channel();
-    engine
-        .append(frames, Box::new(move |result| drop(done.send(result))))
-        .expect("the journal takes frames");
-    durable.recv().expect("called").expect("durable");
-}
-
-/// Executes, appends and applies one put.
-fn commit(engine: &Engine, number: u64) {
-    let mut batch = engine.begin_batch().expect("a batch");
-    batch.begin_txn();
-    batch.create_tree(TREE).expect("works");
-    batch
-        .put(TREE, &number.to_be_bytes(), &[7; 3000])
-        .expect("fits");
-    batch.commit_txn();
-    let staged = batch.seal(number).expect("sealed").expect("changed");
-    let index = engine.log_state().last.map_or(0, |last| last.index.0 + 1);
-    let frame = Frame::encode(
-        FrameKind::Record,
-        LogId::new(1, index),
-        None,
-        engine.last_chain(),
-        staged.payload,
-    );
-    append(engine, vec![frame.clone()]);
-    engine.apply(&frame).expect("its own");
-}
 
 /// Seeds `target` from `source`, which finishes a checkpoint while its pages are copied.
 fn seed_over_a_checkpoint(source: &Engine, target: &Engine) -> Seeded {

@@ -214,8 +214,11 @@ impl ChildSlot {
             }
             // This follows the choice of `until`, so nothing after a revocation is sent.
             self.check_allowed()?;
-            let read = read_frames(engine, next, until).await;
-            let frames = read.map_err(|error| Status::unavailable(error.to_string()))?;
+            let frames = match read_frames(engine, next, until).await {
+                Ok(frames) => frames,
+                Err(_) if next < entries(engine.log_state().last_purged) => Vec::new(),
+                Err(error) => return Err(Status::unavailable(error.to_string())),
+            };
             if frames.is_empty() {
                 return Err(Status::out_of_range(
                     "it has purged this replica's next frame",
@@ -280,7 +283,7 @@ impl ChildSlot {
 }
 
 /// A lower bound of `to - from`, as the child's clock would measure it.
-fn offset_micros(from: Instant, to: Instant) -> i64 {
+pub(super) fn offset_micros(from: Instant, to: Instant) -> i64 {
     let later = to.saturating_duration_since(from);
     let earlier = from.saturating_duration_since(to);
     let margin = slew_margin(later + earlier);

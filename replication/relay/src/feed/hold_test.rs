@@ -3,11 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_disk::SimDisk;
-use calamus_engine::EngineOptions;
-use calamus_engine::replica::{
-    ClusterId, DatabaseId, Engine, Frame, FrameKind, JournalMode, LogId, LogIndex,
-};
+use calamus_engine::replica::{Engine, LogIndex};
 use calamus_proto::relay::v1::{Report, Wish as FeedRequest};
 use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
@@ -15,52 +11,15 @@ use tokio::time::sleep;
 
 use super::hold::PATIENCE;
 use super::{Child, Confirm, Feeder, hold_journal};
-use crate::links::Ids;
-use crate::role::{Directory, Memory};
+use crate::rig_test::Site;
 use crate::tree::BEAT;
 
 const COPY_TIME: Duration = Duration::from_secs(10);
 const ENTRIES: u64 = 3;
 
-/// An engine whose checkpoint has [`ENTRIES`] entries.
-fn engine() -> Engine {
-    let mut options = EngineOptions::default();
-    options.background = false;
-    options.journal.mode = JournalMode::Inline;
-    options.journal.segment_bytes = 128 << 10;
-    options.space.reserve_bytes = 0;
-    let directory = Directory {
-        disk: Arc::new(SimDisk::new(1)),
-        path: "/node".into(),
-    };
-    let ids = Ids {
-        cluster: ClusterId(1),
-        database: DatabaseId(2),
-        in_catalog: None,
-    };
-    let created = directory.create_replica(ids, ["a", "a:1", "a:1"], Memory::default(), options);
-    let engine = created.unwrap();
-    for index in 0..ENTRIES {
-        let mut batch = engine.begin_batch().unwrap();
-        batch.begin_txn();
-        batch.create_tree("t").unwrap();
-        batch
-            .put("t", format!("key {index}").as_bytes(), b"v")
-            .unwrap();
-        batch.commit_txn();
-        let record = batch.seal(1).unwrap().unwrap().payload;
-        let id = LogId::new(1, index);
-        let frame = Frame::encode(FrameKind::Record, id, None, engine.last_chain(), record);
-        engine.append(vec![frame.clone()], Box::new(drop)).unwrap();
-        engine.apply(&frame).unwrap();
-    }
-    engine.checkpoint().unwrap();
-    engine
-}
-
 /// A source that has just given the replica `seeded` a copy with one entry.
 fn source() -> Arc<Feeder> {
-    let engine = engine();
+    let engine = Site::new(ENTRIES).engine;
     let pin = engine.pin("seeding", LogIndex(1), u64::MAX).unwrap();
     let (_, applied) = watch::channel(None);
     let confirm: Confirm = Box::new(|| std::future::ready(None).boxed());

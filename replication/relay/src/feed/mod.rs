@@ -5,6 +5,8 @@
 //! has caught up after that copy.
 
 mod child;
+#[cfg(test)]
+mod child_test;
 mod hold;
 #[cfg(test)]
 mod hold_test;

@@ -76,7 +76,7 @@ pub(super) async fn run(follower: Arc<Follower>, inbox: mpsc::Receiver<Command>)
 }
 
 impl Driver {
-    fn new(follower: Arc<Follower>) -> Driver {
+    pub fn new(follower: Arc<Follower>) -> Driver {
         let memory = follower.memory.borrow().clone();
         let dialer = follower.settings.dialer.clone();
         let links = if memory.is_standby {

@@ -10,11 +10,21 @@
 //! | `freshness` | proves the age of the data |
 
 mod catch_up;
+#[cfg(test)]
+mod catch_up_test;
 mod driver;
 mod freshness;
+#[cfg(test)]
+mod freshness_test;
 mod intake;
+#[cfg(test)]
+mod intake_test;
+#[cfg(test)]
+mod rig_test;
 mod seeding;
 mod stream;
+#[cfg(test)]
+mod trouble_test;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,46 +3,28 @@
 use std::sync::Arc;
 
 use calamus_disk::{CrashChoice, SimDisk};
-use calamus_engine::EngineOptions;
 use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore};
 use calamus_engine::offline::check_directory;
 use calamus_engine::replica::{
-    ClusterId, DatabaseId, Engine, Frame, FrameKind, JournalMode, LogId, LogIndex, OpenMode, Term,
-    Timeline, Vote,
+    ClusterId, DatabaseId, Engine, Frame, FrameKind, LogId, LogIndex, Term, Timeline, Vote,
 };
 use calamus_replication::cluster::membership;
 use calamus_replication::layer::PublicTrees;
-use serde_json::Value;
 
 use super::{Change, Directory, Memory, Role, lost};
 use crate::history::{self, Fork};
 use crate::links::Ids;
+use crate::rig_test::{directory_on, lost_lines, options};
 
 const PROMOTE: Change = Change::Promote {
     ordered_at_micros: 1,
     promotion: None,
 };
 
-fn options() -> EngineOptions {
-    let mut options = EngineOptions::default();
-    options.background = false;
-    options.journal.mode = JournalMode::Inline;
-    options.journal.segment_bytes = 128 << 10;
-    options.space.reserve_bytes = 0;
-    options
-}
-
-fn directory(disk: &SimDisk) -> Directory {
-    Directory {
-        disk: Arc::new(disk.clone()),
-        path: "/node".into(),
-    }
-}
-
 /// A node with the txns 1 to 3 in its entries 0 to 2. Its log shows only two as committed.
 fn prepared(role: &Role, change: &Change) -> SimDisk {
     let disk = SimDisk::new(1);
-    let directory = directory(&disk);
+    let directory = directory_on(&disk);
     let ids = Ids {
         cluster: ClusterId(1),
         database: DatabaseId(2),
@@ -99,14 +81,14 @@ fn after_every_power_cut(role: &Role, change: &Change, check: impl Fn(&Directory
     for operations in 0.. {
         let disk = base.crash(CrashChoice::KeepAll);
         disk.crash_after(operations);
-        let is_complete = start(&directory(&disk)).is_ok();
+        let is_complete = start(&directory_on(&disk)).is_ok();
         for choice in [
             CrashChoice::LoseAll,
             CrashChoice::KeepAll,
             CrashChoice::Seeded(operations),
         ] {
             println!("after {operations} operations, {choice:?}");
-            let directory = directory(&disk.crash(choice));
+            let directory = directory_on(&disk.crash(choice));
             check(&directory, &start(&directory).unwrap());
             assert_eq!(directory.next_role().unwrap(), None);
             assert!(
@@ -172,19 +154,6 @@ fn entries_that_a_promoted_member_has_kept_do_not_count_as_lost() {
     check_saved(2, 8, &[r#""key 1" true true"#, r#""key 2" false null"#]);
 }
 
-/// The lines of all files of lost transactions.
-fn saved_lines(directory: &Directory) -> Vec<Value> {
-    let mut lines = Vec::new();
-    for path in directory.lost_files().unwrap() {
-        let file = directory.disk.open(&path, OpenMode::Read).unwrap();
-        let mut text = vec![0; file.len().unwrap() as usize];
-        file.read_exact_at(&mut text, 0).unwrap();
-        let parsed = serde_json::Deserializer::from_slice(&text).into_iter::<Value>();
-        lines.extend(parsed.map(Result::unwrap));
-    }
-    lines
-}
-
 #[test]
 fn the_loser_of_two_promotions_keeps_each_write_in_its_log_or_in_a_file() {
     let released = r#"{"change": "stand-by", "sources": [], "fork": null}"#;
@@ -192,7 +161,7 @@ fn the_loser_of_two_promotions_keeps_each_write_in_its_log_or_in_a_file() {
     after_every_power_cut(&Role::Member, &change, |directory, engine| {
         let kept_entries = history::entries(engine.log_state().last);
         assert!(kept_entries <= 2);
-        let saved = saved_lines(directory);
+        let saved = lost_lines(directory);
         for index in kept_entries..3 {
             let key = format!("key {index}");
             let is_saved = saved.iter().any(|line| line["key"] == key);
@@ -214,18 +183,18 @@ fn a_planned_switch_reports_no_loss() {
 #[ignore = "long"]
 fn a_database_is_saved_once_and_durably_wherever_the_process_dies() {
     let save = |disk: &SimDisk| {
-        let directory = directory(disk);
+        let directory = directory_on(disk);
         lost::save_database(&directory, &start(&directory)?, Fork::default())
     };
     let base = prepared(&Role::Member, &PROMOTE);
-    let last = start(&directory(&base)).unwrap().applied().log_id;
+    let last = start(&directory_on(&base)).unwrap().applied().log_id;
     for operations in 0.. {
         let disk = base.crash(CrashChoice::KeepAll);
         disk.crash_after(operations);
         let is_complete = save(&disk).is_ok();
         for disk in [disk.crash(CrashChoice::Seeded(operations)), disk.kill()] {
             save(&disk).unwrap();
-            assert!(directory(&disk).has_lost_txns());
+            assert!(directory_on(&disk).has_lost_txns());
             let disk = Arc::new(disk.crash(CrashChoice::LoseAll));
             let store = DirectoryStore::new(disk, "/node/lost-0.backup".as_ref());
             let backups = Backups::new(Arc::new(store), BackupOptions::default());
@@ -240,8 +209,24 @@ fn a_database_is_saved_once_and_durably_wherever_the_process_dies() {
 }
 
 #[test]
+fn a_database_is_saved_only_once_its_disk_has_space() {
+    let disk = prepared(&Role::Member, &PROMOTE);
+    let directory = directory_on(&disk);
+    let engine = start(&directory).unwrap();
+    let save = || lost::save_database(&directory, &engine, Fork::default());
+    disk.set_space_limit(Some(0));
+    let why = save().unwrap_err().to_string();
+    assert_eq!(why, "its disk is too full; free some space");
+    assert!(!directory.has_lost_txns());
+
+    disk.set_space_limit(None);
+    save().unwrap();
+    assert!(directory.has_lost_txns());
+}
+
+#[test]
 fn a_node_that_lags_gives_no_copy() {
-    let source = start(&directory(&prepared(&Role::Member, &Change::Join))).unwrap();
+    let source = start(&directory_on(&prepared(&Role::Member, &Change::Join))).unwrap();
     let child = history::of(&source);
     let why = history::check_copy(&source, &child, 0, None).unwrap_err();
     assert!(why.contains("lacks this replica's last entries"), "{why}");
@@ -255,8 +240,12 @@ fn a_node_that_lags_gives_no_copy() {
 fn a_rival_promotion_that_is_not_applied_yet_is_another_history() {
     let mut has_heard = Memory::default();
     has_heard.fork.last_era = 1;
-    let winner = start(&directory(&prepared(&Role::Replica(has_heard), &PROMOTE))).unwrap();
-    let loser = start(&directory(&prepared(&Role::Member, &PROMOTE))).unwrap();
+    let winner = start(&directory_on(&prepared(
+        &Role::Replica(has_heard),
+        &PROMOTE,
+    )))
+    .unwrap();
+    let loser = start(&directory_on(&prepared(&Role::Member, &PROMOTE))).unwrap();
     let mut child = history::of(&loser);
     child.timeline = 0;
     let why = history::check_copy(&winner, &child, 2, None).unwrap_err();
@@ -266,7 +255,7 @@ fn a_rival_promotion_that_is_not_applied_yet_is_another_history() {
 #[test]
 fn the_journal_names_the_timeline_of_a_promotion_that_is_not_applied() {
     let base = prepared(&Role::Member, &PROMOTE);
-    let copy = || directory(&base.crash(CrashChoice::KeepAll));
+    let copy = || directory_on(&base.crash(CrashChoice::KeepAll));
     let promoted = start(&copy()).unwrap();
     let rival = start(&copy()).unwrap();
     let Directory { disk, path } = copy();
@@ -292,8 +281,8 @@ fn the_journal_names_the_timeline_of_a_promotion_that_is_not_applied() {
 
 #[test]
 fn a_replica_gets_a_copy_only_across_the_promotion_for_which_it_has_saved() {
-    let source = start(&directory(&prepared(&Role::Member, &PROMOTE))).unwrap();
-    let old = start(&directory(&prepared(&Role::Member, &Change::Join))).unwrap();
+    let source = start(&directory_on(&prepared(&Role::Member, &PROMOTE))).unwrap();
+    let old = start(&directory_on(&prepared(&Role::Member, &Change::Join))).unwrap();
     let mut child = history::of(&old);
     // Its last entry is not the one that the source has kept.
     child.chain ^= 1;
@@ -329,7 +318,7 @@ fn check_saved(kept_entries: u64, kept_term: u64, expected: &[&str]) {
             matches!(directory.role().unwrap(), Some(Role::Replica(memory)) if memory.fork == fork)
         );
         assert!(history::entries(engine.log_state().last) <= 2);
-        let saved: Vec<String> = saved_lines(directory)
+        let saved: Vec<String> = lost_lines(directory)
             .iter()
             .map(|line| {
                 format!(

@@ -12,6 +12,10 @@ mod change_test;
 mod error;
 pub(crate) mod lost;
 mod lost_lines;
+#[cfg(test)]
+mod lost_test;
+#[cfg(test)]
+mod outcome_test;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -4,10 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boot_time::Instant;
 use calamus_disk::SimDisk;
 use calamus_disk::ids::{ClusterId, DatabaseId, RaftId, Term};
 use calamus_engine::EngineOptions;
-use calamus_engine::replica::{Engine, NodeIdentity, Vote};
+use calamus_engine::replica::{Engine, LogIndex, NodeIdentity, Vote};
 use calamus_proto::TERMS_PER_ERA;
 use calamus_proto::relay::v1::{FenceResponse, History, Wish as FeedRequest};
 use calamus_proto::v1::Standby;
@@ -15,7 +16,7 @@ use calamus_replication::{Node, NodeConfig};
 use futures::FutureExt;
 use tokio::sync::mpsc;
 
-use super::member::{publish, update_registry};
+use super::member::{publish, record_as_standby, send_beacons, update_registry};
 use super::promotion_fence::note_answer;
 use crate::feed::{ChildSlot, Confirm, Feeder};
 use crate::registry::{self, Records};
@@ -27,7 +28,7 @@ const OLD: u64 = 0xA_0000_0001;
 const OLD_IN_NEW_ROLE: u64 = 0xA_0000_0002;
 const NEW: u64 = 0xB_0000_0001;
 
-async fn lone_member() -> Node {
+pub(super) async fn unjoined_node() -> Node {
     let identity = NodeIdentity {
         cluster_id: ClusterId(1),
         raft_id: RaftId(1),
@@ -41,7 +42,11 @@ async fn lone_member() -> Node {
     let disk = Arc::new(SimDisk::new(1));
     let path = Path::new("/node");
     let engine = Engine::create(disk, path, &identity, DatabaseId(1), options).unwrap();
-    let node = Node::start(engine, NodeConfig::default()).await.unwrap();
+    Node::start(engine, NodeConfig::default()).await.unwrap()
+}
+
+pub(super) async fn lone_member() -> Node {
+    let node = unjoined_node().await;
     node.bootstrap().await.unwrap();
     node.wait_ready(Duration::from_secs(60)).await.unwrap();
     node
@@ -196,5 +201,89 @@ async fn a_late_answer_or_an_outdated_change_undoes_nothing() {
     let change = (registry::standby_key(NAME), Some(duty));
     assert!(!outdated.change(&node, vec![change]).await.unwrap());
     assert_eq!(registry::standbys(node.engine()).unwrap(), []);
+    node.shutdown(false).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_mark_has_the_last_commit_and_the_moment_at_which_its_round_began() {
+    let node = lone_member().await;
+    let (feeder, _slot) = feed_standby(&node, ADDRESS, OLD).await;
+    registry::choose(&node, "r1").await.unwrap();
+    let committed = node.engine().applied();
+
+    let mut outlook = feeder.outlook.subscribe();
+    let mut beacons = send_beacons(&node, &feeder).boxed_local();
+    // The first poll begins the round.
+    assert!((&mut beacons).now_or_never().is_none());
+    let after_beginning = Instant::now();
+    let proven = outlook.wait_for(|outlook| outlook.fresh.is_some());
+    // This order sees the first mark before the next round can replace it.
+    let (mark, current_at) = tokio::select! {
+        biased;
+        proven = proven => proven.unwrap().fresh.unwrap(),
+        never = beacons => never,
+    };
+    assert!(current_at <= after_beginning);
+    assert!(mark.index >= committed.log_id.unwrap().index.0);
+    assert!(mark.txn_id >= committed.txn_id.0);
+    let chain = node.engine().chain_at(LogIndex(mark.index));
+    assert_eq!(chain, Some(mark.chain));
+    node.shutdown(false).await.unwrap();
+}
+
+#[tokio::test]
+async fn replicas_hear_of_a_stand_by_only_once_it_is_fenced() {
+    let node = lone_member().await;
+    let duty = record_unfenced(&node, OLD).await;
+    let (feeder, _slot) = feed_standby(&node, ADDRESS, OLD).await;
+    update_registry(&node, &feeder).await.unwrap();
+    publish(&node, &feeder, None).await;
+    assert!(feeder.outlook.borrow().roots.standby_addresses.is_empty());
+
+    note_answer(&node, &duty, &answer_of(OLD)).await;
+    publish(&node, &feeder, None).await;
+    assert_eq!(feeder.outlook.borrow().roots.standby_addresses, [ADDRESS]);
+    node.shutdown(false).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_voter_with_the_name_of_an_old_member_ends_no_duty() {
+    let node = lone_member().await;
+    let confirm: Confirm = Box::new(|| async { None }.boxed());
+    let feeder = Feeder::new(node.engine().clone(), node.applied(), confirm);
+    let name = node.engine().identity().name;
+    for must_be_fenced in [false, true] {
+        let mut standby = registry::new_standby(node.engine(), &name, ADDRESS, OLD);
+        standby.must_be_fenced = must_be_fenced;
+        let record = (registry::standby_key(&name), Some(standby));
+        let records = Records::read(node.engine()).unwrap();
+        assert!(records.change(&node, vec![record]).await.unwrap());
+
+        update_registry(&node, &feeder).await.unwrap();
+        let listed = registry::standbys(node.engine()).unwrap();
+        assert_eq!(listed.len(), usize::from(must_be_fenced));
+    }
+    record_as_standby(&node).await.unwrap();
+    assert_eq!(unfenced(&node).len(), 1);
+    node.shutdown(false).await.unwrap();
+}
+
+#[tokio::test]
+async fn no_change_overwrites_a_duty_that_it_has_not_read() {
+    let node = lone_member().await;
+    let without_record = Records::read(node.engine()).unwrap();
+    record_unfenced(&node, NEW).await;
+    let with_other_record = Records::read(node.engine()).unwrap();
+    let duty = record_unfenced(&node, OLD).await;
+    let fenced = registry::new_standby(node.engine(), NAME, ADDRESS, NEW);
+    for outdated in [without_record, with_other_record] {
+        for record in [None, Some(fenced.clone())] {
+            let unrelated = (registry::standby_key("s2"), Some(fenced.clone()));
+            let changes = vec![unrelated, (registry::standby_key(NAME), record)];
+            assert!(!outdated.change(&node, changes).await.unwrap());
+            let listed = registry::standbys(node.engine()).unwrap();
+            assert_eq!(listed, std::slice::from_ref(&duty));
+        }
+    }
     node.shutdown(false).await.unwrap();
 }

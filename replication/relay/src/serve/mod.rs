@@ -6,10 +6,14 @@
 //! | `member` | what a member does as the top of a tree |
 //! | `promotion_fence` | tells the old site of a forced promotion, asks for such news, and obeys it |
 
+#[cfg(test)]
+mod fence_test;
 mod member;
 #[cfg(test)]
 mod member_test;
 mod promotion_fence;
+#[cfg(test)]
+mod refusal_test;
 mod service;
 
 use std::sync::Arc;

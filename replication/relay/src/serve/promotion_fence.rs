@@ -241,7 +241,7 @@ async fn find_promotion(engine: &Engine, dialer: &Dialer) -> Option<Change> {
 }
 
 /// What `news` makes of a member; `None` if it stays one.
-fn deposing_change(engine: &Engine, news: &FenceRequest) -> Option<Change> {
+pub(super) fn deposing_change(engine: &Engine, news: &FenceRequest) -> Option<Change> {
     let fork = match judge(engine, false, &news.forks).ok()? {
         News::Missed(fork) => Some(fork.into()),
         News::Outdone => None,

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use calamus_proto::relay::v1::gossip_request::Kind;
 
-use super::{Action, Applicant, ChildKind, Overlay, Parents, SlotLimits, Standing};
+use super::{Action, Applicant, ChildKind, MAX_DEPTH, Overlay, Parents, SlotLimits, Standing};
 
 fn at(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -134,4 +134,23 @@ fn each_kind_of_parent_has_its_slots() {
     let replica = SlotLimits::Replica { branches: 8 };
     assert_eq!(count(replica, ChildKind::Leaf, false), 64);
     assert_eq!(count(replica, ChildKind::Standby, true), 0);
+}
+
+#[test]
+fn a_parent_that_lags_or_is_too_deep_takes_no_child() {
+    let admit = |depth: usize, entries| {
+        let applicant = Applicant {
+            address: "me".into(),
+            place: ChildKind::Leaf,
+            entries,
+            insists: true,
+            needs_root: false,
+        };
+        let own = standing(&vec!["it"; depth].join(" "), 5);
+        SlotLimits::Replica { branches: 8 }.admit(&own, &applicant, 0)
+    };
+    assert_eq!(admit(MAX_DEPTH, 1005), Ok(()));
+    assert_eq!(admit(MAX_DEPTH, 1006), Err("it lags"));
+    let too_deep = admit(MAX_DEPTH + 1, 1005);
+    assert_eq!(too_deep, Err("it is too far from the members"));
 }

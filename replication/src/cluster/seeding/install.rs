@@ -18,6 +18,9 @@
 //! The leader receives progress reports during both the transfer and the verification, and times
 //! out without them.
 
+#[cfg(test)]
+mod install_test;
+
 use std::ops::ControlFlow;
 use std::sync::Arc;
 

@@ -22,6 +22,8 @@ pub mod validate;
 mod values;
 
 #[cfg(test)]
+mod checks_test;
+#[cfg(test)]
 mod execute_test;
 #[cfg(test)]
 mod validate_test;

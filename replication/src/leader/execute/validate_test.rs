@@ -1,8 +1,10 @@
 use bytes::Bytes;
+use calamus_proto::v1::extension::Kind as Extension;
 use calamus_proto::v1::operation::Kind;
+use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::{
-    CreateTree, DeleteRange, DropTree, Guard, Operation, Put, PutNext, Range, RenameTree,
-    ScanOperation, TxnRequest,
+    CreateTree, DeleteRange, DropTree, Guard, IndexQuery, Operation, Put, PutNext, Range,
+    RenameTree, ScanOperation, SessionOperation, TxnRequest,
 };
 
 use super::validate::{Limits, MAX_SCAN_ENTRIES, validate};
@@ -53,6 +55,10 @@ fn keys_and_values_have_limits() {
             reason::BAD_OPERATION,
         ),
         (Operation { kind: None }, reason::BAD_OPERATION),
+        (
+            op(Kind::PutLeased(Default::default())),
+            reason::BAD_OPERATION,
+        ),
         (
             op(Kind::CreateTree(CreateTree {
                 tree: "$x".to_owned(),
@@ -234,4 +240,41 @@ fn a_transaction_has_a_limit_and_limits_can_be_lowered() {
         validate(&three, &low).unwrap_err().reason,
         reason::TXN_TOO_LARGE
     );
+}
+
+#[test]
+fn a_session_operation_shares_its_transaction_with_no_other() {
+    let of_a_node = Limits {
+        system_trees: true,
+        ..Limits::default()
+    };
+    let open = op(Kind::Session(SessionOperation {
+        kind: Some(SessionKind::Open(Default::default())),
+        owner: 0,
+    }));
+    assert!(validate(&txn(vec![open.clone()]), &of_a_node).is_ok());
+    let otherwise = TxnRequest {
+        otherwise: vec![open.clone()],
+        ..TxnRequest::default()
+    };
+    for request in [txn(vec![open, put("t", "k", "v")]), otherwise] {
+        let error = validate(&request, &of_a_node).unwrap_err();
+        assert_eq!(error.reason, reason::BAD_OPERATION);
+        assert!(error.message.contains("the only operation"), "{error}");
+    }
+}
+
+#[test]
+fn both_branches_together_may_have_64_queries() {
+    let mut query = IndexQuery::default();
+    query.tree = "t".to_owned();
+    let query = op(Extension::QueryIndex(query).into());
+    let mut request = txn(vec![query.clone(); 64]);
+    request.otherwise.push(get("t", "k"));
+    assert!(validate(&request, &Limits::default()).is_ok());
+
+    request.otherwise.push(query);
+    let (word, message) = refused(&request);
+    assert_eq!(word, reason::TXN_TOO_LARGE);
+    assert!(message.contains("64 queries"), "{message}");
 }

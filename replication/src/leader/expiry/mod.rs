@@ -21,6 +21,8 @@
 //! - **A closed database** counts by its [`anchor`].
 
 pub(crate) mod anchor;
+#[cfg(test)]
+mod deadline_test;
 mod layout;
 pub(super) mod lifetimes;
 pub(super) mod state;

@@ -9,11 +9,12 @@ use calamus_proto::v1::{
 };
 use tempfile::TempDir;
 
-use super::{Load, SILENCE};
+use super::{Load, MAX_TREES, SILENCE, TREE};
 use crate::error::{TxnError, reason};
 use crate::layer::Layers;
 use crate::leader::leases::{self, Leases, Stored};
 use crate::leader::rig::Rig;
+use crate::test_requests::{delete, put, txn};
 
 const VERSION: u64 = 4_000_000_000_000_000;
 
@@ -136,6 +137,86 @@ fn a_missing_step_a_future_version_and_a_foreign_tree_are_refused() {
     }
     let refusal = finish(&mut rig, 1).unwrap_err();
     assert!(refusal.message.contains("0 of 1 entries"), "{refusal}");
+}
+
+#[test]
+fn a_bad_manifest_is_refused_and_does_not_end_the_running_load() {
+    let (mut rig, _directory) = rig();
+    stage_birds(&mut rig, 1);
+    let with_trees = |names: Vec<String>| {
+        let mut all = manifest("birds");
+        all.trees = names.iter().flat_map(|name| manifest(name).trees).collect();
+        all
+    };
+    let too_many = with_trees((0..=MAX_TREES).map(|at| format!("{at:05}")).collect());
+    let unsorted = with_trees(vec!["b".to_owned(), "a".to_owned()]);
+    let repeated = with_trees(vec!["a".to_owned(), "a".to_owned()]);
+    let mut too_late = manifest("birds");
+    too_late.txn_id = 1 << 52;
+    let mut multi_value = manifest("$leases");
+    multi_value.trees[0].many_values = true;
+    let mut newer = manifest("birds");
+    newer.database_version = 1_000;
+
+    for (bad, word, why) in [
+        (too_many, reason::BAD_OPERATION, "exceeds the limits"),
+        (too_late, reason::BAD_OPERATION, "exceeds the limits"),
+        (unsorted, reason::BAD_OPERATION, "not in order"),
+        (repeated, reason::BAD_OPERATION, "not in order"),
+        (manifest(""), reason::BAD_OPERATION, "invalid name"),
+        (
+            manifest(&"t".repeat(256)),
+            reason::BAD_OPERATION,
+            "invalid name",
+        ),
+        (multi_value, reason::BAD_OPERATION, "is not plain"),
+        (newer, reason::UPGRADE_NEEDED, "calamus cluster upgrade"),
+    ] {
+        for (id, kind) in [(2, Kind::Begin(bad.clone())), (1, Kind::Finish(bad))] {
+            let refusal = step(&mut rig, id, kind).unwrap_err();
+            assert_eq!(refusal.reason, word, "{refusal}");
+            assert!(refusal.message.contains(why), "{refusal}");
+        }
+    }
+    finish(&mut rig, 1).unwrap();
+    assert_eq!(version_of(&rig, "heron"), Some(VERSION));
+}
+
+#[test]
+fn entries_beyond_the_last_tree_of_any_manifest_are_refused() {
+    let (mut rig, _directory) = rig();
+    stage_birds(&mut rig, 1);
+    let mut part = DumpedEntries::default();
+    part.tree = MAX_TREES as u32;
+    let refusal = step(&mut rig, 1, Kind::Entries(part)).unwrap_err();
+    assert_eq!(refusal.reason, reason::BAD_OPERATION);
+    assert!(refusal.message.contains("too many trees"), "{refusal}");
+    assert_eq!(hidden_trees_after_chores(&mut rig), 1);
+}
+
+#[test]
+fn a_step_of_a_later_release_is_not_acknowledged() {
+    let (mut rig, _directory) = rig();
+    stage_birds(&mut rig, 1);
+    let mut unknown = LoadStep::default();
+    unknown.load_id = 1;
+    let refusal = rig.call::<Load>(&unknown).unwrap_err();
+    assert_eq!(refusal.reason, reason::BAD_OPERATION);
+    assert!(refusal.message.contains("an unknown kind"), "{refusal}");
+    finish(&mut rig, 1).unwrap();
+}
+
+#[test]
+fn no_load_begins_while_the_id_of_the_running_one_cannot_be_read() {
+    let (mut rig, _directory) = rig();
+    rig.txn(&txn(vec![put(TREE, "running", "short")])).unwrap();
+    let refusal = step(&mut rig, 1, Kind::Begin(manifest("birds"))).unwrap_err();
+    assert_eq!(refusal.reason, reason::STORAGE);
+    assert!(refusal.message.contains("an id has 8 bytes"), "{refusal}");
+
+    rig.txn(&txn(vec![delete(TREE, "running")])).unwrap();
+    stage_birds(&mut rig, 1);
+    finish(&mut rig, 1).unwrap();
 }
 
 #[test]

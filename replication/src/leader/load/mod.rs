@@ -48,7 +48,7 @@ const SILENCE: Duration = Duration::from_secs(600);
 const SWEPT_PAGES: u64 = 1_000;
 const SWEPT_TREES: usize = 32;
 
-/// The layer that loads a database. Every node has it. A step without a kind is its chore.
+/// The layer that loads a database. Every node has it. An empty step is its chore.
 pub struct Load {
     kinds: StateKinds,
     /// When this leader has begun, or has last run a step.
@@ -91,13 +91,13 @@ impl Layer for Load {
 
     fn run(&mut self, txn: &mut LayerTxn<'_>, step: LoadStep) -> Result<(), LayerError> {
         txn.may_take_long()?;
-        let Some(kind) = step.kind else {
+        if step == LoadStep::default() {
             txn.frees_space();
             if self.is_silent(txn.state(), txn.now())? {
                 give_up(txn)?;
             }
             return sweep(txn);
-        };
+        }
         txn.require(Capability::DatabaseLoad)?;
         self.heard_at = txn.now();
 
@@ -106,23 +106,24 @@ impl Layer for Load {
         if stored_id(txn.state(), FINISHED)? == Some(id) {
             return Ok(());
         }
-        match kind {
-            Kind::Begin(_) if is_running => Ok(()),
-            Kind::Begin(manifest) => self.begin(txn, id, &manifest),
+        match step.kind {
+            Some(Kind::Begin(_)) if is_running => Ok(()),
+            Some(Kind::Begin(manifest)) => self.begin(txn, id, &manifest),
             _ if !is_running => Err(LayerError::refused(
                 "this load has ended, because another one has begun or it was silent for ten \
                  minutes; nothing was loaded, so start it again",
             )),
-            Kind::Entries(part) => stage(txn, id, &part),
-            Kind::Finish(manifest) => {
+            Some(Kind::Entries(part)) => stage(txn, id, &part),
+            Some(Kind::Finish(manifest)) => {
                 finish::run(txn, &self.kinds, id, &manifest)?;
                 give_up(txn)?;
                 txn.put(TREE, FINISHED, &id.to_be_bytes())
             }
-            Kind::Abandon(_) => {
+            Some(Kind::Abandon(_)) => {
                 txn.frees_space();
                 give_up(txn)
             }
+            // A kind of a later release is decoded as `None`.
             _ => Err(malformed("a step has an unknown kind")),
         }
     }

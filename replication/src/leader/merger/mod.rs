@@ -66,6 +66,10 @@ mod confirm_test;
 #[cfg(test)]
 mod expiry_test;
 #[cfg(test)]
+mod fault_test;
+#[cfg(test)]
+mod held_test;
+#[cfg(test)]
 mod idle_test;
 #[cfg(test)]
 mod layer_test;
@@ -79,6 +83,8 @@ mod long_test;
 mod model_test;
 #[cfg(test)]
 mod quota_test;
+#[cfg(test)]
+mod session_final_test;
 #[cfg(test)]
 mod session_limits_test;
 #[cfg(test)]
@@ -99,6 +105,8 @@ mod submit_test;
 pub(crate) mod test_consensus;
 #[cfg(test)]
 mod turns_test;
+#[cfg(test)]
+mod worker_test;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

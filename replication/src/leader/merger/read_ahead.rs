@@ -39,7 +39,7 @@ pub(super) async fn read_ahead(
     let end = Instant::now() + limit;
     let read = move || -> Result<(), TxnError> {
         for (tree, range) in &deletes {
-            read_range(&engine, tree, range, end, limit)?;
+            read_range(&engine, tree, range, end, limit, MAX_FREED_PAGES)?;
         }
         Ok(())
     };
@@ -89,6 +89,7 @@ fn read_range(
     range: &KeyRange,
     end: Instant,
     limit: Duration,
+    max_pages: u64,
 ) -> Result<(), TxnError> {
     // The first pass only measures the size, for which the leaves are enough.
     for with_values in [false, true] {
@@ -111,8 +112,8 @@ fn read_range(
                 return Ok(());
             };
             pages += part_pages;
-            if pages > MAX_FREED_PAGES {
-                let text = format!("it frees more than {MAX_FREED_PAGES} pages of 8 KiB");
+            if pages > max_pages {
+                let text = format!("it frees more than {max_pages} pages of 8 KiB");
                 return Err(delete_too_large(reason::TXN_TOO_LARGE, tree, &text));
             }
             next = rest;
@@ -130,3 +131,7 @@ fn delete_too_large(word: &'static str, tree: &str, text: &str) -> TxnError {
         ),
     )
 }
+
+#[cfg(test)]
+#[path = "read_ahead_test.rs"]
+mod tests;

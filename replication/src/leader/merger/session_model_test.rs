@@ -45,6 +45,8 @@ struct SessionReport {
     marks: BTreeSet<String>,
     not_committed: usize,
     resolved: usize,
+    /// The client's newest transaction, and the term in which it was sent.
+    newest: Option<(TxnRequest, Term)>,
 }
 
 struct SessionClient {
@@ -187,6 +189,7 @@ impl SessionClient {
             if self.sent_in.is_some() && (sequence == TXNS_EACH || self.rng.random_bool(0.1)) {
                 self.come_late(&request, self.sent_in);
             }
+            self.reported.newest = self.sent_in.map(|term| (request, term));
         }
         self.reported
     }
@@ -226,6 +229,25 @@ async fn disturb(consensus: &TestConsensus, rng: &mut StdRng, done: &AtomicUsize
             _ => {}
         }
         tokio::task::yield_now().await;
+    }
+}
+
+/// Delivers each client's newest transaction again, in a new term in which its guard holds. The
+/// random delays seldom reach this order.
+async fn duplicate_in_next_term(
+    consensus: &TestConsensus,
+    merger: &Merger,
+    reported: &[SessionReport],
+) {
+    consensus.depose(usize::MAX, true, |batch| {
+        batch.create_tree("t").unwrap();
+        batch.put("t", b"gate", b"").unwrap();
+    });
+    consensus.lead();
+    for report in reported {
+        if let Some((request, term)) = report.newest.clone() {
+            let _ = consensus.pump(merger.submit(request, Some(term))).await;
+        }
     }
 }
 
@@ -273,6 +295,7 @@ async fn life(seed: u64, options: MergerOptions) -> Result<(usize, usize, usize)
     consensus.lead();
     let late = std::mem::take(&mut *late.lock());
     consensus.pump(futures::future::join_all(late)).await;
+    duplicate_in_next_term(&consensus, &merger, &reported).await;
     merger.stop().await;
     consensus.apply(usize::MAX);
     judge(&consensus, &reported).map_err(|what| format!("seed {seed}: {what}"))?;

@@ -19,7 +19,7 @@ use super::{Answer, Merger, MergerOptions};
 use crate::error::{Outcome, TxnError};
 use crate::layer::Layers;
 use crate::leader::sessions::layout::{SessionId, TREE};
-use crate::test_requests::{add, exists, get, op, put, txn, value_at};
+use crate::test_requests::{add, exists, get, op, put, txn, until, value_at};
 
 /// A merger with one open session.
 pub(super) struct SessionRig {
@@ -97,6 +97,16 @@ impl SessionRig {
     pub(super) fn client(&self, request: TxnRequest, term: Option<Term>) -> JoinHandle<Answer> {
         let merger = self.merger.clone();
         tokio::spawn(async move { merger.submit(request, term).await })
+    }
+
+    /// Makes the leader doubt its leadership, and returns once the merger has seen that.
+    pub(super) async fn doubt(&self) {
+        self.consensus.hold_rounds();
+        let read = self.client(txn(vec![get("t", "warm")]), None);
+        until(|| self.merger.stats().held == 1).await;
+        self.consensus.doubt();
+        read.await.unwrap().unwrap_err();
+        self.consensus.let_rounds(1_000);
     }
 
     pub(super) async fn system(&self, kind: SessionKind) -> Result<SessionResultKind, TxnError> {

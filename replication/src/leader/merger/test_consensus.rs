@@ -139,11 +139,20 @@ impl TestConsensus {
 
     /// Restarts the node under test on `disk`, after a checkpoint and with an empty page cache.
     pub(crate) fn restart(self: Arc<Self>, disk: Arc<dyn Disk>, cache_bytes: usize) -> Arc<Self> {
+        self.restart_with(disk, |options| options.page_cache_bytes = Some(cache_bytes))
+    }
+
+    /// Like [`Self::restart`], with the options that `change` sets.
+    pub(crate) fn restart_with(
+        self: Arc<Self>,
+        disk: Arc<dyn Disk>,
+        change: impl FnOnce(&mut EngineOptions),
+    ) -> Arc<Self> {
         let mut this = Arc::into_inner(self).expect("no merger runs");
         this.engine.checkpoint().unwrap();
         drop(this.engine);
         let mut options = options(1 << 20);
-        options.page_cache_bytes = Some(cache_bytes);
+        change(&mut options);
         (this.engine, _) = Engine::open(disk, &this.directory.path().join("n1"), options).unwrap();
         Arc::new(this)
     }
@@ -277,6 +286,28 @@ impl TestConsensus {
         self.leadership
             .send_replace(Leadership::Leading { term: state.term });
         state.term
+    }
+
+    /// This node stays elected, but its leadership is no longer confirmed.
+    pub(crate) fn doubt(&self) {
+        let term = self.state.lock().term;
+        let following = Leadership::Following { term, leader: None };
+        self.leadership.send_replace(following);
+    }
+
+    /// Ends a doubt, in the same term.
+    pub(crate) fn confirm(&self) {
+        let term = self.state.lock().term;
+        self.leadership.send_replace(Leadership::Leading { term });
+    }
+
+    /// Makes this node the leader again, like [`Self::confirm`], but does not notify subscribers.
+    pub(crate) fn confirm_unannounced(&self) {
+        let term = self.state.lock().term;
+        self.leadership.send_if_modified(|leadership| {
+            *leadership = Leadership::Leading { term };
+            false
+        });
     }
 
     /// Holds back quorum rounds until [`Self::let_rounds`] releases them.

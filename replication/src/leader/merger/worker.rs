@@ -3,7 +3,6 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::panic::resume_unwind;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,6 +31,7 @@ use super::times::BatchTimes;
 use super::turns::Turns;
 use super::{Answer, Inbox, Reply, Waiting, consensus_stopped, stopping};
 use crate::consensus::{Consensus, Leadership, Proposed};
+use crate::disk_reads;
 use crate::error::{TxnError, reason};
 use crate::layer::Layers;
 use crate::leader::execute::batch_fault;
@@ -158,16 +158,11 @@ impl Worker {
         let _close = CloseOnExit(self.inbox.clone());
         while let Some(job) = poll_fn(|cx| self.poll(cx)).await {
             let span = tracing::Span::current();
-            let staged = tokio::task::spawn_blocking(move || {
+            let run = move || {
                 span.in_scope(|| self.run_job(job));
                 self
-            });
-            self = match staged.await {
-                Ok(worker) => worker,
-                Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
-                // The runtime is shutting down and has dropped the worker.
-                Err(_) => return,
             };
+            self = disk_reads::blocking(run).await;
         }
         self.end();
         self.loading.finish().await;
@@ -349,11 +344,21 @@ impl Worker {
                 break;
             }
         }
-        if self.leadership.leading().is_none() && !self.queue.is_empty() {
+        let cannot_run = self.leadership.leading().is_none() && !self.queue.is_empty();
+        if cannot_run && !self.is_about_to_lead() {
             self.refuse_queue(&not_leading(&self.leadership));
             happened = true;
         }
         happened
+    }
+
+    /// Whether this node already leads, although the worker has not been notified yet. A watch
+    /// channel stores its value before it notifies, and transactions can be admitted in between.
+    fn is_about_to_lead(&self) -> bool {
+        if matches!(self.leadership, Leadership::Stopped { .. }) {
+            return false;
+        }
+        self.consensus.leadership().borrow().leading().is_some()
     }
 
     fn leave_term(&mut self, now: &Leadership) {
@@ -564,7 +569,7 @@ fn submit_chore(inbox: &Inbox, operation: LayerOperation) -> oneshot::Receiver<A
 
 /// The term of the last applied entry before those of `term`; `None` if no such entry exists, or if
 /// it was purged.
-fn term_before(engine: &Engine, term: Term) -> Option<Term> {
+pub(super) fn term_before(engine: &Engine, term: Term) -> Option<Term> {
     let applied = engine.applied().log_id?;
     // Terms never fall along the log, so a binary search finds where `term` begins.
     let mut begins = 0;

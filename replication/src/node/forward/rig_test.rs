@@ -36,6 +36,7 @@ use crate::tests::support::{self, CLUSTER};
 use crate::types;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+const ENDS_AFTER: Duration = Duration::from_millis(200);
 const FOLLOWER: RaftId = RaftId(1);
 const LEADER: RaftId = RaftId(2);
 
@@ -48,6 +49,8 @@ pub(super) enum Streams {
     Ignored,
     /// It accepts the call, and then does nothing.
     Silent,
+    /// It accepts the call, and ends it without an error or an answer after [`ENDS_AFTER`].
+    Ended,
 }
 
 #[derive(Clone)]
@@ -76,6 +79,22 @@ impl Service<http::Request<Body>> for Port {
             Streams::Served => self.server.call(request),
             Streams::Refused(status) => Box::pin(async { Ok(status.into_http()) }),
             Streams::Ignored => Box::pin(std::future::pending()),
+            Streams::Ended => {
+                let no_answer = |()| async { None::<Result<ForwardStreamResponse, Status>> };
+                let nothing = tokio::time::sleep(ENDS_AFTER)
+                    .into_stream()
+                    .filter_map(no_answer);
+                let mut codec = tonic_prost::ProstCodec::<_, ForwardStreamRequest>::default();
+                let encoder = tonic::codec::Codec::encoder(&mut codec);
+                let body = tonic::codec::EncodeBody::new_server(
+                    encoder,
+                    nothing,
+                    None,
+                    Default::default(),
+                    None,
+                );
+                Box::pin(async { Ok(http::Response::new(Body::new(body))) })
+            }
             Streams::Silent => {
                 let nothing = futures::stream::pending::<Result<ForwardStreamResponse, Status>>();
                 let mut codec = tonic_prost::ProstCodec::<_, ForwardStreamRequest>::default();

@@ -188,6 +188,20 @@ async fn a_later_leader_ends_the_wait_and_gets_a_stream_for_its_own_term() {
 }
 
 #[simulated]
+async fn a_stream_that_ends_without_an_error_leaves_its_writes_unknown() {
+    let mut rig = Rig::start(Streams::Ended).await;
+    rig.open_stream().await;
+    rig.set_streams(Streams::Served);
+    let error = rig.send(put_of("a", 1)).await.unwrap().unwrap_err();
+    assert_eq!((error.outcome, error.reason, error.retryable), LOST);
+    assert!(error.message.contains("has ended the stream"), "{error}");
+
+    sleep(OPENING_INTERVAL).await;
+    rig.open_stream().await;
+    assert_eq!(rig.way_of_write().await, "stream");
+}
+
+#[simulated]
 async fn a_stream_that_hangs_is_replaced() {
     let mut rig = Rig::start(Streams::Silent).await;
     rig.open_stream().await;

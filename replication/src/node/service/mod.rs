@@ -20,6 +20,8 @@ mod append;
 mod ask;
 mod beats;
 mod chain_check;
+#[cfg(test)]
+mod chain_check_test;
 mod checks;
 mod copying;
 mod forwards;

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_proto::raft::v1 as wire;
+use futures::StreamExt;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
@@ -111,7 +112,11 @@ impl PulseStream {
 
         let limit = self.origin.times.answer_limit + self.origin.times.interval;
         let no_answer = |_| Status::deadline_exceeded("the peer does not answer");
-        let opening = timeout(limit, client.pulse(self.pulses()));
+        // hyper keeps sending a request stream after the call is dropped. End the stream when this
+        // function returns, or its connection would leak.
+        let (_is_wanted, given_up) = oneshot::channel::<()>();
+        let pulses = self.pulses().take_until(given_up);
+        let opening = timeout(limit, client.pulse(pulses));
         let mut answers = opening.await.map_err(no_answer)??.into_inner();
         loop {
             let answer = timeout(limit, answers.message())
