@@ -74,6 +74,20 @@ pub fn capture(filter: Targets) {
     std::panic::set_hook(Box::new(|panic| fail(panic)));
 }
 
+/// Each log line so far, with the name of its machine.
+#[cfg(test)]
+static LOGGED: Mutex<Vec<(String, String)>> = Mutex::new(Vec::new());
+
+/// The log lines of a machine that contain `words`.
+#[cfg(test)]
+pub fn logged(machine: &str, words: &str) -> Vec<String> {
+    let all = LOGGED.lock();
+    let found = all
+        .iter()
+        .filter(|(name, line)| name == machine && line.contains(words));
+    found.map(|(_, line)| line.clone()).collect()
+}
+
 struct LogLines;
 
 /// The field `database` of a span, which the lines within that span show.
@@ -105,6 +119,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLines {
                 name => write!(line, " {name}={value:?}"),
             };
         });
+        #[cfg(test)]
+        LOGGED.lock().push((kernel::machine_name(), line.clone()));
         note(line);
     }
 }

@@ -310,4 +310,16 @@ mod tests {
         assert!(!may_leave(&["a"], LONG_AGO));
         assert!(may_leave(&["a"], AT_ONCE));
     }
+
+    #[test]
+    fn a_node_stays_for_a_drop_that_is_not_complete_and_for_a_copy_that_it_is_still_making() {
+        let dropping = catalog(State::Dropping, Stage::Wanted, &["a"], LONG_AGO);
+        check_drained(&dropping, "a").unwrap_err();
+        check_drained(&dropping, "b").unwrap();
+
+        let ready = catalog(State::Ready, Stage::Wanted, &["b", "a"], LONG_AGO);
+        let mut unlisted = Entry::clone(ready.entries().next().unwrap());
+        unlisted.holders[1].raft_id = 0;
+        check_drained(&Catalog::from_iter([unlisted]), "a").unwrap_err();
+    }
 }

@@ -20,6 +20,8 @@ mod claims;
 pub mod copy_state;
 mod draining;
 mod entry;
+#[cfg(test)]
+mod entry_test;
 mod neighbours;
 pub mod on_disk;
 pub mod recovery;

@@ -165,4 +165,17 @@ mod tests {
         }
         assert_eq!(found(), [id]);
     }
+
+    #[test]
+    fn the_copies_are_listed_although_default_is_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        let id = "3f".repeat(16);
+        std::fs::create_dir_all(dir.path().join(PARENT).join(&id)).unwrap();
+        let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+        let listing = list(&disk, dir.path()).unwrap();
+        let missing = OpenError::Missing(dir.path().to_owned());
+        assert_eq!(listing.catalog.err(), Some(missing.to_string()));
+        assert_eq!(listing.copies[0].label(), id);
+        assert_eq!(disk.list_dir(dir.path()).unwrap(), [PARENT]);
+    }
 }

@@ -356,8 +356,20 @@ fn delete(key: &str) -> Operation {
 }
 
 #[cfg(test)]
+#[path = "store_race_test.rs"]
+mod race_tests;
+
+#[cfg(test)]
 mod tests {
-    use calamus_engine::{Batch, Database};
+    use std::path::Path;
+    use std::time::Duration;
+
+    use calamus_disk::SimDisk;
+    use calamus_disk::ids::{ClusterId, DatabaseId, RaftId};
+    use calamus_engine::replica::{Engine, NodeIdentity};
+    use calamus_engine::{Batch, Database, EngineOptions};
+    use calamus_replication::NodeConfig;
+    use calamus_replication::layer::Layers;
 
     use super::*;
 
@@ -422,5 +434,57 @@ mod tests {
         assert!(!catalog.shall_stand_by("n2"));
         assert!(catalog.is_draining("n1", 299));
         assert!(!catalog.is_draining("n1", 300));
+    }
+
+    async fn node_alone() -> Node {
+        let identity = NodeIdentity {
+            cluster_id: ClusterId(1),
+            raft_id: RaftId(1),
+            name: "n1".to_owned(),
+            listen: "127.0.0.1:1".to_owned(),
+            advertise: "127.0.0.1:1".to_owned(),
+        };
+        let mut options = EngineOptions::default();
+        options.journal.segment_bytes = 1 << 20;
+        options.space.reserve_bytes = 4 << 20;
+        let disk = Arc::new(SimDisk::new(1));
+        let engine = Engine::create(disk, Path::new("/n1"), &identity, DatabaseId(1), options);
+        let layers = Layers::default();
+        let config = NodeConfig {
+            // It also limits each read of the catalog, which a busy machine may delay.
+            election_timeout: Duration::from_secs(30)..Duration::from_secs(60),
+            ..NodeConfig::default()
+        };
+        let started = Node::start_with_layers(engine.unwrap(), config, layers);
+        let node = started.await.unwrap();
+        node.bootstrap().await.unwrap();
+        node.wait_ready(Duration::from_secs(60)).await.unwrap();
+        node
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_change_that_others_always_overtake_gives_up_and_changes_nothing() {
+        let store = Store::new(node_alone().await);
+        let entry = Entry {
+            id: "id".to_owned(),
+            ..Entry::default()
+        };
+        let add = |_: &Catalog| Ok(Change::Put(Box::new(entry.clone())));
+        store.change(add).await.unwrap();
+
+        let runtime = tokio::runtime::Handle::current();
+        let overtaken = |entry: &mut Entry| {
+            let rival = store.amend("id", |entry| entry.moved_micros += 1);
+            tokio::task::block_in_place(|| runtime.block_on(rival)).unwrap();
+            entry.is_suspended = true;
+        };
+        let refusal = store.amend("id", overtaken).await.err().unwrap();
+        assert_eq!(refusal.reason, reason::OVERLOADED);
+        assert!(refusal.retryable);
+        let catalog = store.current().await.unwrap();
+        let stored = catalog.get("id").unwrap();
+        assert_eq!(stored.moved_micros, ATTEMPTS as u64);
+        assert!(!stored.is_suspended);
+        store.node().shutdown(false).await.unwrap();
     }
 }

@@ -139,3 +139,38 @@ fn only_a_pin_to_this_node_alone_stays() {
         assert_eq!(adopted.unwrap().is_pinned, stays);
     }
 }
+
+#[test]
+fn each_other_copy_that_may_run_counts_against_an_adoption() {
+    type Amend = fn(&mut Holder);
+    // The holder on n2 has missed the drop, so the one on n3 decides.
+    let cases: [(Amend, bool); 5] = [
+        (|_| (), false),
+        (|third| third.confirmed_drops = 2, true),
+        (|third| third.raft_id = 0, true),
+        (|third| third.set_stage(Stage::Leaving), false),
+        (|third| third.set_stage(Stage::Removed), true),
+    ];
+    for (amend, is_adopted) in cases {
+        let mut dropping = entry(State::Dropping, 1);
+        dropping.drops = 2;
+        amend(&mut dropping.holders[2]);
+        let adopted = recovered_during(&dropping).adopted_by(&dropping, &among(ALL));
+        assert_eq!(adopted.is_ok(), is_adopted, "{:?}", dropping.holders[2]);
+    }
+}
+
+#[test]
+fn the_adopted_copy_is_the_only_holder_and_no_drop_is_forgotten() {
+    let ready = entry(State::Ready, 2);
+    for (confirmed_drops, drops) in [(1, 2), (3, 3)] {
+        let mut copy = recovered_during(&ready);
+        copy.confirmed_drops = confirmed_drops;
+        let adopted = copy.adopted_by(&ready, &among(&["n1"])).unwrap();
+        let [holder] = &adopted.holders[..] else {
+            panic!("{adopted:?}");
+        };
+        assert_eq!((&*holder.node, holder.raft_id), ("n1", 9));
+        assert_eq!((adopted.drops, adopted.is_settled), (drops, false));
+    }
+}

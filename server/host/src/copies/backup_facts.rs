@@ -92,3 +92,21 @@ fn location_facts(inspection: &Inspection) -> LocationFacts {
     }
     facts
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn a_location_that_cannot_be_listed_has_a_defect_and_no_ranges() {
+        let facts = location_facts(&Inspection {
+            began: Instant::now(),
+            expected_txn: 7,
+            found: Err("access denied".to_owned()),
+        });
+        assert_eq!(facts.defect, "they cannot be listed: access denied");
+        assert!(facts.ranges.is_empty() && !facts.is_of_former_key);
+    }
+}

@@ -73,14 +73,15 @@ impl Copies {
             .way_to_holder(entry, lookup, origin)
             .await
             .ok_or_else(|| self.no_holder_answers(entry, local))?;
-        let error = match channel.oneshot(request).await {
+        let error = match channel.clone().oneshot(request).await {
             Ok(response) => {
                 // The holder's own copy may not work, so the client's next try may go to another.
                 if is_unavailable(&response) {
                     origin.entrance.ways.lock().await.remove(lookup);
                 }
-                let in_flight = InFlight::begin(connection);
-                return Ok(response.map(|body| ResponseBody::from(body).holding(in_flight)));
+                // Without its channel, hyper takes the connection for idle and sends no pings.
+                let held = (InFlight::begin(connection), channel);
+                return Ok(response.map(|body| ResponseBody::from(body).holding(held)));
             }
             Err(error) => innermost(&error),
         };

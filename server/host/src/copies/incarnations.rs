@@ -104,7 +104,7 @@ impl Copies {
         std::future::pending().await
     }
 
-    async fn release(&self, opened: &Entry, node: &Node) -> Result<(), TxnError> {
+    pub(super) async fn release(&self, opened: &Entry, node: &Node) -> Result<(), TxnError> {
         node.read(Consistency::Linearizable).await?;
         let release = |entry: &mut Entry| {
             if entry.incarnation == opened.incarnation {

@@ -39,10 +39,14 @@ mod drops;
 mod exchange;
 mod facts;
 mod folder;
+#[cfg(test)]
+mod folder_test;
 mod forward;
 mod hold;
 mod incarnations;
 mod jobs;
+#[cfg(test)]
+mod jobs_test;
 mod leaders;
 mod loan;
 mod observed;
@@ -51,6 +55,8 @@ mod passwords;
 mod prepare;
 mod readiness;
 mod retire;
+#[cfg(test)]
+mod rig_test;
 mod rosters;
 mod rounds;
 mod run;

@@ -244,6 +244,10 @@ impl Copies {
 }
 
 #[cfg(test)]
+#[path = "settle_test.rs"]
+mod table_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -167,7 +167,7 @@ async fn run_backup(peers: &Peers, address: &str, target: &str) -> Result<Option
         kind: RunKind::Incremental.into(),
         ..RunBackupRequest::default()
     };
-    let channel = peers.channel_with_pings(address, CONNECT_LIMIT).await?;
+    let channel = peers.channel(address, CONNECT_LIMIT).await?;
     let mut request = peers.credentials().request(&channel, message).await?;
     let metadata = request.metadata_mut();
     metadata.insert(CATCH_UP_METADATA, AsciiMetadataValue::from_static("1"));

@@ -292,3 +292,23 @@ impl Copies {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::copies::rig_test::Rig;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "long"]
+    async fn a_stranger_opens_no_copy_while_all_turns_are_taken() {
+        let rig = Rig::start().await;
+        let refreshes = &rig.copies.refreshes;
+        let turns = refreshes.turns.available_permits() as u32;
+        let _taken = refreshes.turns.try_acquire_many(turns).unwrap();
+
+        let refusal = rig.copies.begin_refresh(&rig.copy).await.unwrap_err();
+        assert_eq!(refusal.reason, reason::OVERLOADED);
+        assert!(!rig.copy.is_kept_open());
+        rig.stop().await;
+    }
+}

@@ -597,3 +597,7 @@ fn catalog_unknown() -> TxnError {
     let text = "this node knows no such database, and reaches no quorum of the catalog to make sure; nothing was changed; check the name, or use another node";
     TxnError::not_committed(reason::NO_LEADER, text)
 }
+
+#[cfg(test)]
+#[path = "switch_test.rs"]
+mod tests;

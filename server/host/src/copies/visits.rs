@@ -168,3 +168,7 @@ impl Copies {
         self.awake.add(&copy);
     }
 }
+
+#[cfg(test)]
+#[path = "visits_test.rs"]
+mod tests;

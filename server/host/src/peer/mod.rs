@@ -27,22 +27,16 @@ pub const FORWARDED_METADATA: &str = "calamus-forwarded";
 
 /// The connect timeout. Within a machine or data centre, connecting takes milliseconds.
 const CONNECT: Duration = Duration::from_secs(2);
-/// The silence before a ping, and the wait for its answer.
-const PING_TIME: Duration = Duration::from_secs(10);
+/// The silence before a ping.
+const PING_AFTER: Duration = Duration::from_secs(10);
+/// The wait for a ping's answer. As at a node's port, a briefly suspended process keeps its calls,
+/// which may be backups of many hours.
+const PING_LIMIT: Duration = Duration::from_secs(30);
 
 /// Calls nodes with the credentials of one node or one user. The default has no TLS.
 #[derive(Clone, Default)]
 pub struct Peers {
     credentials: Credentials,
-}
-
-fn endpoint_of(address: &str, within: Duration) -> Result<Endpoint, Status> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
-        Status::invalid_argument(format!("{address} is not HOST:PORT: {error}"))
-    })?;
-    Ok(endpoint
-        .connect_timeout(within.min(CONNECT))
-        .tcp_nodelay(true))
 }
 
 impl Peers {
@@ -69,26 +63,22 @@ impl Peers {
         Ok(ClusterClient::new(channel).max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES))
     }
 
-    /// Opens a channel to the node at `address` (HOST:PORT). Each call on it needs a time limit.
+    /// Opens a channel to the node at `address` (HOST:PORT).
+    ///
+    /// A machine that loses its power closes no connection. So a call on the channel fails when the
+    /// node is silent, and then answers no ping.
     #[calamus_proto::compiled_once]
     pub async fn channel(&self, address: &str, within: Duration) -> Result<Channel, Status> {
-        self.dial(address, endpoint_of(address, within)?).await
-    }
-
-    /// The same for a call that may take any time. A machine that loses its power closes no
-    /// connection, so such a call fails when the node answers no ping.
-    pub(crate) async fn channel_with_pings(
-        &self,
-        address: &str,
-        within: Duration,
-    ) -> Result<Channel, Status> {
-        let endpoint = endpoint_of(address, within)?
-            .http2_keep_alive_interval(PING_TIME)
-            .keep_alive_timeout(PING_TIME);
-        self.dial(address, endpoint).await
-    }
-
-    async fn dial(&self, address: &str, endpoint: Endpoint) -> Result<Channel, Status> {
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+            .map_err(|error| {
+                Status::invalid_argument(format!("{address} is not HOST:PORT: {error}"))
+            })?
+            .connect_timeout(within.min(CONNECT))
+            .tcp_nodelay(true)
+            .http2_keep_alive_interval(PING_AFTER)
+            .keep_alive_timeout(PING_LIMIT)
+            // hyper takes a connection for idle if only a response's stream outlives its channel.
+            .keep_alive_while_idle(true);
         let connecting = self.credentials.dialer().connect(endpoint).await;
         connecting.map_err(|error| {
             let mut causes = std::iter::successors(error.source(), |&cause| cause.source());

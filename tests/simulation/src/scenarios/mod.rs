@@ -4,6 +4,7 @@
 
 mod backups;
 mod closed;
+mod copy_faults;
 mod disk;
 mod elections;
 mod etcd;
@@ -21,7 +22,9 @@ mod reads;
 mod rollback;
 mod routes;
 mod seeding;
+mod silence;
 mod sites;
+mod standby_copies;
 mod uncertain_end;
 
 use std::time::Duration;

@@ -15,6 +15,8 @@
 mod decide;
 mod proof;
 mod removal;
+#[cfg(test)]
+mod removal_test;
 mod requests;
 
 use std::path::Path;

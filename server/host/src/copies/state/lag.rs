@@ -111,3 +111,7 @@ impl CopyState {
         lag.note_level_with(entry, node);
     }
 }
+
+#[cfg(test)]
+#[path = "lag_test.rs"]
+mod tests;

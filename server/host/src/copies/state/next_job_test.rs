@@ -297,3 +297,48 @@ fn a_job_cannot_make_a_change_that_is_not_its_own() {
     state.begin_job(Job::ConfirmDrop);
     state.set_files(Files::Unlisted);
 }
+
+#[test]
+fn each_holder_in_the_group_confirms_the_latest_drop_before_it_runs_for_a_repair() {
+    let state = needed_copy(NodeKind::Member);
+    for stage in [Stage::Wanted, Stage::Leaving] {
+        for (raft_id, repaired_drop) in [(0, 0), (7, 0), (7, 2)] {
+            let mut entry = held_here(raft_id);
+            entry.set_state(State::Dropped);
+            entry.holders[0].set_stage(stage);
+            entry.holders[0].confirmed_drops = 1;
+            entry.drops = 2;
+            entry.repaired_drop = repaired_drop;
+            entry.delete_at_micros = 1;
+            assert_eq!(state.next_job(&entry, THIS), Some(Job::ConfirmDrop));
+            entry.holders[0].confirmed_drops = 2;
+            let expected = (repaired_drop == 2).then_some(Job::Run);
+            assert_eq!(state.next_job(&entry, THIS), expected);
+        }
+    }
+}
+
+#[test]
+fn only_the_first_holder_founds_a_group() {
+    let state = needed_copy(NodeKind::Member);
+    let mut entry = held_here(0);
+    entry.set_state(State::Creating);
+    entry.founding = None;
+    entry.holders.push(Holder {
+        node: "n2".into(),
+        ..Holder::default()
+    });
+    assert_eq!(state.next_job(&entry, THIS), Some(Job::Prepare));
+    assert_eq!(state.next_job(&entry, "n2"), None);
+}
+
+#[test]
+fn no_measure_outlasts_a_job_that_may_change_the_files() {
+    for job in [Job::Prepare, Job::Run, Job::Delete] {
+        let mut state = needed_copy(NodeKind::Member);
+        state.start_task();
+        state.begin_job(job);
+        state.end_job(job);
+        assert!(state.measure().is_none(), "{job:?}");
+    }
+}
