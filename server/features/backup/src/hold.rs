@@ -156,3 +156,7 @@ impl JournalHold {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "hold_test.rs"]
+mod hold_test;

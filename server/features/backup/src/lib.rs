@@ -31,6 +31,8 @@ mod restore;
 mod restore_all;
 mod restore_failure;
 mod restored_node;
+#[cfg(test)]
+mod rig_test;
 pub mod runs;
 pub mod schedule;
 mod seed_stream;

@@ -571,6 +571,10 @@ fn is_transient(error: &BackupError) -> bool {
 }
 
 #[cfg(test)]
+#[path = "runs_test.rs"]
+mod runs_test;
+
+#[cfg(test)]
 mod tests {
     use calamus_engine::RealDisk;
     use calamus_engine::backup::{BackupOptions, DirectoryStore};

@@ -237,3 +237,7 @@ impl Checks<'_> {
         note_gap(site.findings(), target, &site.folder, what);
     }
 }
+
+#[cfg(test)]
+#[path = "job_test.rs"]
+mod job_test;

@@ -142,3 +142,7 @@ fn parse(bytes: &Bytes) -> Result<Frame, Status> {
     let payload = bytes.slice(header.bytes().len()..);
     header.with_payload(payload).map_err(damaged)
 }
+
+#[cfg(test)]
+#[path = "peers_test.rs"]
+mod peers_test;

@@ -89,3 +89,7 @@ impl Proof {
         task
     }
 }
+
+#[cfg(test)]
+#[path = "proof_test.rs"]
+mod proof_test;

@@ -12,6 +12,7 @@ use calamus_host::backups::findings::Standing;
 use calamus_host::backups::marker::{self, MARKER, Stored};
 use calamus_proto::v1::RunKind;
 use calamus_proto::v1::backup_event::Event;
+use calamus_replication::disk_reads::blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
@@ -19,7 +20,7 @@ use super::{Job, Purpose, refused};
 use crate::location::claim::{self, Claim, Verdict};
 use crate::location::inspect::Subject;
 use crate::location::mounts::{Place, Places};
-use crate::location::{QUORUM_LIMIT, blocking, catch_up};
+use crate::location::{QUORUM_LIMIT, catch_up};
 use crate::runs::{Run, Runs};
 use crate::schedule::record;
 use crate::schedule::turn::Turn;
@@ -254,3 +255,7 @@ async fn save_to_target(job: Job, runs: Runs, is_this_copy_leaving: bool) {
         why, "a copy leaves without a backup of its journal"
     );
 }
+
+#[cfg(test)]
+#[path = "requested_test.rs"]
+mod requested_test;

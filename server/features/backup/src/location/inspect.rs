@@ -17,11 +17,12 @@ use calamus_host::backups::findings::{
 use calamus_host::backups::slots::Work;
 use calamus_host::backups::targets::Targets;
 use calamus_proto::DEFAULT_DATABASE;
+use calamus_replication::disk_reads::blocking;
 use calamus_replication::leader::merger::WallClock;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::{blocking, is_still_ours};
+use super::is_still_ours;
 use crate::schedule::rest;
 use crate::site::Site;
 
@@ -282,3 +283,7 @@ pub(crate) fn note_repair(site: &Site, target: &str) {
         state.repairs = Some((count + 1, Instant::now()));
     });
 }
+
+#[cfg(test)]
+#[path = "inspect_test.rs"]
+mod inspect_test;

@@ -32,6 +32,7 @@ use calamus_host::backups::location::BackupLocation;
 use calamus_host::backups::marker;
 use calamus_proto::v1::Consistency;
 use calamus_replication::Node;
+use calamus_replication::disk_reads::blocking;
 
 use self::claim::Verdict;
 use crate::site::Site;
@@ -98,17 +99,5 @@ fn is_same(one: Option<&BackupLocation>, other: Option<&BackupLocation>) -> bool
     match (one, other) {
         (Some(one), Some(other)) => one.is_same_location(other),
         (one, other) => one.is_none() && other.is_none(),
-    }
-}
-
-/// Runs `work` on a blocking thread. If the node stops meanwhile, this never returns.
-///
-/// # Panics
-/// If `work` does.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        Err(_) => std::future::pending().await,
     }
 }

@@ -25,12 +25,13 @@ use calamus_host::backups::findings::Standing;
 use calamus_host::backups::location::BackupLocation;
 use calamus_host::backups::marker::{self, MARKER, Marker, REFUSAL, Refusal, Stored};
 use calamus_host::catalog::State;
+use calamus_replication::disk_reads::blocking;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
 use super::claim::{self, Claim, Rival, Verdict};
 use super::mounts::{Place, Places};
-use super::{QUORUM_LIMIT, blocking, inspect};
+use super::{QUORUM_LIMIT, inspect};
 use crate::schedule::record;
 use crate::site::Site;
 
@@ -91,19 +92,7 @@ pub(super) async fn keep(
     location: &BackupLocation,
     start: &mut Start,
 ) -> ! {
-    let mut owner = Owner {
-        site,
-        target,
-        location,
-        name: site.default.engine().identity().name,
-        start,
-        claim: Claim::default(),
-        claimed_at: Instant::now(),
-        founded: 0,
-        vacancy: None,
-        founding_error: None,
-        marked_rewound: BTreeMap::new(),
-    };
+    let mut owner = Owner::new(site, target, location, start);
     let mut checked_at = None;
     loop {
         owner.read_claim();
@@ -115,7 +104,28 @@ pub(super) async fn keep(
     }
 }
 
-impl Owner<'_> {
+impl<'o> Owner<'o> {
+    fn new(
+        site: &'o Site,
+        target: &'o str,
+        location: &'o BackupLocation,
+        start: &'o mut Start,
+    ) -> Owner<'o> {
+        Owner {
+            site,
+            target,
+            location,
+            name: site.default.engine().identity().name,
+            start,
+            claim: Claim::default(),
+            claimed_at: Instant::now(),
+            founded: 0,
+            vacancy: None,
+            founding_error: None,
+            marked_rewound: BTreeMap::new(),
+        }
+    }
+
     fn period(&self) -> Duration {
         let roots = self.site.roots.borrow();
         let interval = roots.plan(self.target).map(|plan| plan.interval());
@@ -518,3 +528,7 @@ impl Owner<'_> {
         .await;
     }
 }
+
+#[cfg(test)]
+#[path = "owner_test.rs"]
+mod owner_test;

@@ -21,13 +21,13 @@ use calamus_host::backups::targets::Plan;
 use calamus_host::catalog::{EntryRules, State};
 use calamus_host::database::BackupState;
 use calamus_host::peer::clock;
+use calamus_replication::disk_reads::blocking;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
-use super::blocking;
 use super::inspect::{Subject, may_repair};
 use crate::site::Site;
 
@@ -388,6 +388,10 @@ async fn read_newest(
     };
     blocking(read).await
 }
+
+#[cfg(test)]
+#[path = "patrol_test.rs"]
+mod patrol_test;
 
 #[cfg(test)]
 mod tests {

@@ -354,3 +354,7 @@ impl<'c> Chores<'c> {
         may_claim(&known.record, claimant)
     }
 }
+
+#[cfg(test)]
+#[path = "chores_test.rs"]
+mod chores_test;

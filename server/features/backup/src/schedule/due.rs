@@ -170,6 +170,18 @@ mod tests {
     }
 
     #[test]
+    fn a_turn_that_could_not_begin_is_neither_a_failure_nor_a_success() {
+        let mut own = OwnTurns::default();
+        let target = "cold".to_owned();
+        for error in [RunError::Busy { target }, RunError::Ending] {
+            own.note(RunKind::Full, Instant::now(), &Err(error));
+            assert_eq!([own.full, own.success, own.failed], [None; 3]);
+        }
+        own.note(RunKind::Full, Instant::now(), &Err(RunError::Broken));
+        assert!(own.failed.is_some());
+    }
+
+    #[test]
     fn nodes_whose_clocks_disagree_make_one_backup_a_period_each() {
         let other_node = Record {
             full_micros: Some(100 * HOUR),

@@ -301,3 +301,7 @@ impl<'t> Turn<'t> {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "turn_test.rs"]
+mod turn_test;

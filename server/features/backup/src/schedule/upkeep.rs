@@ -26,7 +26,7 @@ use calamus_engine::backup::{
 use calamus_engine::offline::check_directory;
 use calamus_engine::replica::{Engine, SpaceLevel};
 use calamus_engine::tree::page::PAGE_BYTES;
-use calamus_engine::{Disk, RealDisk};
+use calamus_engine::{Disk, OpenError, RealDisk};
 use calamus_host::ages::AgeClock;
 use calamus_host::backups::settings::UpkeepSettings;
 use calamus_host::backups::targets::{Plan, Targets};
@@ -204,6 +204,7 @@ pub(super) async fn take_turn(
         ages: ages.clone(),
         target: target.to_owned(),
         test_in: is_test_due.then(|| plan.care.test_dir.as_deref().unwrap_or(home).to_owned()),
+        test_disk: Arc::new(RealDisk::new()),
         home: home.to_owned(),
         period: plan.schedule.full_every.unwrap_or_default(),
         newest_micros,
@@ -319,6 +320,17 @@ fn unsound(error: impl ToString) -> TestError {
     TestError::Unsound(error.to_string())
 }
 
+/// Whether a restore has filled its disk, while it wrote the files or while it opened them.
+fn is_no_space(error: &RestoreError) -> bool {
+    match error {
+        RestoreError::Storage(error) => error.is_no_space(),
+        RestoreError::Open(error) => {
+            matches!(&**error, OpenError::Storage(error) if error.is_no_space())
+        }
+        _ => false,
+    }
+}
+
 fn is_same_disk(one: &Path, other: &Path) -> bool {
     let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
     device(one) == device(other)
@@ -350,6 +362,8 @@ struct Job {
     upkeep: UpkeepSettings,
     /// The directory for a test restore, if one is due.
     test_in: Option<PathBuf>,
+    /// The disk of that directory.
+    test_disk: Arc<dyn Disk>,
     /// The node's directory.
     home: PathBuf,
     /// The time between scheduled full backups; zero if there are none.
@@ -423,7 +437,7 @@ impl Job {
                 parent.display()
             )
         })?;
-        let mut free_bytes = RealDisk::new().free_bytes(parent).map_err(text)?;
+        let mut free_bytes = self.test_disk.free_bytes(parent).map_err(text)?;
         if is_same_disk(parent, &self.home) {
             free_bytes = free_bytes.min(self.engine.space().growth_bytes);
         }
@@ -443,7 +457,7 @@ impl Job {
             Err(TestError::Hindered(why.to_owned()))
         };
 
-        let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+        let disk = &self.test_disk;
         let mut on_progress = |at| {
             if must_give_way() {
                 ControlFlow::Break(())
@@ -458,14 +472,14 @@ impl Job {
             membership: None,
         };
         let options = RestoreOptions::default();
-        match backups.restore(&disk, scratch, node, &options, &mut on_progress) {
+        match backups.restore(disk, scratch, node, &options, &mut on_progress) {
             // A cancellation for another cause is not recorded.
             Err(RestoreError::Stopped) => return ran_short(),
-            Err(RestoreError::Storage(error)) if error.is_no_space() => return ran_short(),
+            Err(error) if is_no_space(&error) => return ran_short(),
             restored => restored.map_err(unsound)?,
         };
 
-        let checked = check_directory(&disk, scratch, &mut |_| {}).map_err(unsound)?;
+        let checked = check_directory(disk, scratch, &mut |_| {}).map_err(unsound)?;
         match checked.findings.first() {
             Some(finding) => Err(unsound(format!(
                 "the restored database fails the check: {finding}"
@@ -616,6 +630,10 @@ impl Job {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "upkeep_test.rs"]
+mod upkeep_test;
 
 #[cfg(test)]
 mod tests {
