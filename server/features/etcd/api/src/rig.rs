@@ -5,7 +5,9 @@ use std::sync::Arc;
 use calamus_disk::Disk;
 use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
 use calamus_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
-use calamus_proto::etcd::importpb::Accounts;
+use calamus_proto::etcd::importpb::import_step::Step;
+use calamus_proto::etcd::importpb::{Accounts, ImportStep, Version, Versions};
+use calamus_proto::etcd::mvccpb::KeyValue;
 use tonic::Status;
 
 use crate::layer::Command;
@@ -85,6 +87,28 @@ pub fn delete_prefix(prefix: &str) -> Command {
         range_end: format!("{prefix}~").into(),
         prev_kv: false,
     }))
+}
+
+/// A step of the import with the id 1.
+pub fn import(step: Step) -> Command {
+    let step = Some(step);
+    Command::Import(ImportStep { id: 1, step })
+}
+
+/// The step of that import which creates `key` at `revision`.
+pub fn imported_key(key: &str, revision: i64) -> Command {
+    let pair = KeyValue {
+        key: key.to_owned().into(),
+        create_revision: revision,
+        mod_revision: revision,
+        version: 1,
+        ..KeyValue::default()
+    };
+    let versions = vec![Version {
+        kv: Some(pair),
+        ..Version::default()
+    }];
+    import(Step::Versions(Versions { versions }))
 }
 
 /// Has no users and no other members.

@@ -109,6 +109,14 @@ fn replay(
              2,032 bytes; delete it in etcd, compact, and take a new snapshot"
         )));
     }
+    // The next put adds one to it.
+    if pair.version >= MAX_REVISION {
+        return Err(LayerError::refused(format!(
+            "a key with the version {} cannot be imported, because etcd never counts so far; \
+             take a new snapshot",
+            pair.version
+        )));
+    }
     if let Some(mut log) = Trees::cursor(&**writer.txn, LOG)?
         && log.last()?
         && at <= position_of(log.key())?

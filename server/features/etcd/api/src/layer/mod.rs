@@ -53,9 +53,19 @@ mod chores_test;
 #[cfg(test)]
 mod delta_test;
 #[cfg(test)]
+mod history_test;
+#[cfg(test)]
+mod import_test;
+#[cfg(test)]
 pub(crate) mod order_test;
 #[cfg(test)]
 mod postponed_test;
+#[cfg(test)]
+mod refusal_test;
+#[cfg(test)]
+mod stepped_test;
+#[cfg(test)]
+mod time_test;
 
 use std::sync::Arc;
 use std::time::Duration;

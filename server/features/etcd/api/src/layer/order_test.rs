@@ -12,7 +12,10 @@ use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
 use calamus_proto::etcd::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest,
 };
-use calamus_replication::layer::Layers;
+use calamus_proto::etcd::importpb::import_step::Step;
+use calamus_proto::etcd::importpb::{ImportStep, Version, Versions};
+use calamus_proto::etcd::mvccpb::KeyValue;
+use calamus_replication::layer::{Layer, Layers};
 use calamus_replication::{Node, NodeConfig};
 
 use super::{Command, EtcdLayer, Reply, Revoke};
@@ -42,11 +45,11 @@ pub(crate) async fn start_on(
     start_engine(disk, options, temp, layer).await
 }
 
-async fn start_engine(
+pub(super) async fn start_engine(
     disk: Arc<dyn Disk>,
     mut options: EngineOptions,
     temp: &tempfile::TempDir,
-    layer: EtcdLayer,
+    layer: impl Layer,
 ) -> Node {
     let address = || "127.0.0.1:1".to_owned();
     let cluster_id = ClusterId(1);
@@ -194,5 +197,36 @@ async fn the_parts_of_a_delete_fit_a_small_record() {
     assert_eq!(deleted.revision, KEYS + 2);
     while call(&node, Command::Continue(())).await.unwrap().revision < deleted.revision {}
     call(&node, Command::Write(put("other", 0))).await.unwrap();
+    node.shutdown(false).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_import_refuses_a_version_that_the_next_put_would_overflow() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = start(&temp).await;
+    let send = async |step| {
+        let step = Some(step);
+        let command = Command::Import(ImportStep { id: 1, step });
+        node.call::<EtcdLayer>(&command.into()).await
+    };
+    let with_version = |version| {
+        let pair = KeyValue {
+            key: "k".into(),
+            mod_revision: 2,
+            version,
+            ..KeyValue::default()
+        };
+        let mut versions = Versions::default();
+        versions.versions.push(Version {
+            kv: Some(pair),
+            ..Version::default()
+        });
+        Step::Versions(versions)
+    };
+
+    send(Step::Begin(Default::default())).await.unwrap();
+    let refused = send(with_version(i64::MAX)).await.map(drop).unwrap_err();
+    assert!(refused.message.contains("never counts so far"), "{refused}");
+    send(with_version(7)).await.unwrap();
     node.shutdown(false).await.unwrap();
 }

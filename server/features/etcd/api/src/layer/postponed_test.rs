@@ -15,7 +15,7 @@ use crate::error::Refusal;
 use crate::front::Snapshot;
 use crate::store::{Budget, Tally};
 
-fn txn(operations: impl IntoIterator<Item = Operation>) -> Operation {
+pub(super) fn txn(operations: impl IntoIterator<Item = Operation>) -> Operation {
     let success = operations
         .into_iter()
         .map(|one| RequestOp { request: Some(one) });
@@ -120,6 +120,10 @@ async fn a_postponed_range_sees_only_the_writes_before_it() {
         reply.postponed.truncate(1);
         call(&node, Command::Compact(4)).await.unwrap();
         assert!(complete(&node, &reply).is_ok());
+        let whole = reply.response.replace(ResponseOp::default());
+        let why = complete(&node, &reply).unwrap_err().to_string();
+        assert!(why.contains("the leader's response lacks a range"), "{why}");
+        reply.response = whole;
         call(&node, Command::Compact(5)).await.unwrap();
         assert!(complete(&node, &reply).is_err());
         node.shutdown(false).await.unwrap();

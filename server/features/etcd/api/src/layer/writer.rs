@@ -41,7 +41,8 @@ pub(super) struct Writer<'a, 'b> {
     /// The positions that the new revision has used or reserved.
     subs: u32,
     deferred: Vec<Deferred>,
-    part: Part,
+    /// `None` before the first delete.
+    part: Option<Part>,
     budget: Budget,
 }
 
@@ -85,7 +86,6 @@ impl<'a, 'b> Writer<'a, 'b> {
         let is_short = txn.may_take_long().is_err();
         let budget = Budget::new(is_short, read_bytes);
         let range_bytes = tuned("etcd.range_bytes", RANGE_BYTES);
-        let part = Part::of(txn);
         Writer {
             txn,
             state,
@@ -95,7 +95,7 @@ impl<'a, 'b> Writer<'a, 'b> {
             range_budget: may_postpone.then(|| Budget::strict(is_short, range_bytes)),
             subs: 0,
             deferred: Vec::new(),
-            part,
+            part: None,
             budget,
         }
     }
@@ -209,7 +209,7 @@ impl<'a, 'b> Writer<'a, 'b> {
 
     /// Deletes the keys of a span, now or later. Returns their number.
     pub fn delete(&mut self, span: Span) -> Result<i64, LayerError> {
-        let mut part = self.part;
+        let mut part = self.part.unwrap_or_else(|| Part::of(self.txn));
         let mut found = Vec::new();
         let mut fits = true;
         self.view().scan(&span, self.revision(), |key, record| {
@@ -223,7 +223,7 @@ impl<'a, 'b> Writer<'a, 'b> {
 
         let mut count = found.len() as i64;
         if fits {
-            self.part = part;
+            self.part = Some(part);
             let first = self.reserve(found.len())?;
             self.remove(first, found)?;
         } else {

@@ -182,6 +182,12 @@ mod tests {
     }
 
     #[test]
+    fn a_delta_that_is_shorter_than_it_says_is_unreadable() {
+        let why = decompress(b"\x05\0\0\0\x40wren", b"").unwrap_err();
+        assert!(why.to_string().contains("a wrong length"), "{why}");
+    }
+
+    #[test]
     fn a_block_without_matches_has_the_bytes_that_the_format_gives_it() {
         assert_eq!(aligned::without_matches(b"wren"), b"\x04\0\0\0\x40wren");
         assert_eq!(aligned::without_matches(b""), [0; 5]);

@@ -162,5 +162,21 @@ mod tests {
         view.changes(Position::default(), |_| true, collect)
             .unwrap();
         assert_eq!(revisions, [2, 5, 7]);
+
+        // A later change must not take the place of a lost one.
+        for lost in [3, 8] {
+            let found = view.change_at(Position::start_of(lost));
+            let why = found.map(drop).unwrap_err().to_string();
+            let expected = format!("it lacks a change of revision {lost}");
+            assert!(why.contains(&expected), "{why}");
+        }
+    }
+
+    #[test]
+    fn a_key_of_another_length_is_unreadable() {
+        for length in [0, 11, 13, 15] {
+            let why = position_of(&vec![0; length]).unwrap_err();
+            assert!(why.to_string().contains("not 12 bytes long"), "{why}");
+        }
     }
 }

@@ -545,7 +545,35 @@ mod tests {
         assert_eq!(times_answered(&request, 16 << 20), 8);
         request.set_sort_target(SortTarget::Value);
         assert_eq!(times_answered(&request, 16 << 20), 1);
+
+        // A sort ends as soon as its response is too large, and so within a small budget.
+        let budget = Budget::new(false, 1 << 20);
+        let view = View::new(&snapshot, 1, &[], &budget);
+        let error = view.range(&request, 1, &mut 1000).unwrap_err();
+        let refusal = Refusal::within(&error.into());
+        assert_eq!(refusal, Some(Refusal::RESPONSE_TOO_LARGE));
+
         request.count_only = true;
         assert_eq!(times_answered(&request, 64 << 10), 1);
+    }
+
+    #[test]
+    fn as_in_etcd_an_unknown_target_is_equal_and_an_unknown_result_holds() {
+        const UNKNOWN: i32 = 99;
+        let record = Record {
+            version: 3,
+            ..Record::default()
+        };
+        let holds = |target: i32, result: i32| {
+            let compare = Compare {
+                target,
+                result,
+                ..Compare::default()
+            };
+            satisfies(&compare, &record)
+        };
+        assert!(holds(UNKNOWN, CompareResult::Equal.into()));
+        assert!(!holds(UNKNOWN, CompareResult::NotEqual.into()));
+        assert!(holds(CompareTarget::Version.into(), UNKNOWN));
     }
 }

@@ -51,7 +51,7 @@ struct Watchers {
 pub(crate) struct Hub {
     watchers: Mutex<Watchers>,
     /// The mailbox of each open stream, by its address.
-    mailboxes: Mutex<HashMap<usize, Arc<Mailbox>>>,
+    pub(super) mailboxes: Mutex<HashMap<usize, Arc<Mailbox>>>,
     /// Signals that `next` has changed.
     moved: watch::Sender<()>,
     first_joined: Notify,
@@ -206,7 +206,7 @@ impl Hub {
     }
 
     /// `None` while there are no watchers.
-    fn next_to_read(&self) -> Option<Position> {
+    pub(super) fn next_to_read(&self) -> Option<Position> {
         let watchers = self.watchers.lock();
         if watchers.all.is_empty() {
             return None;

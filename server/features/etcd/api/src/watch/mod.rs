@@ -53,6 +53,10 @@
 
 mod batch;
 mod event;
+#[cfg(test)]
+mod failure_test;
+#[cfg(test)]
+mod handover_test;
 mod hub;
 #[cfg(test)]
 mod hub_test;
@@ -60,6 +64,8 @@ mod index;
 mod mailbox;
 mod outlet;
 mod pass;
+#[cfg(test)]
+mod reading_test;
 mod replay;
 #[cfg(test)]
 mod replay_test;

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use calamus_memory::Account;
+use calamus_proto::etcd::importpb::import_step::Step;
 use futures::FutureExt;
 
 use super::batch::RESPONSE_BYTES;
@@ -13,8 +14,9 @@ use super::pass::{Order, REFERENCES_PER_REVISION, Wanted};
 use super::replay::Replay;
 use super::subscription::{Subscription, Token};
 use crate::Options;
+use crate::error::Refusal;
 use crate::layer::Command;
-use crate::rig::{Rig, put};
+use crate::rig::{Rig, import, put};
 use crate::span::Span;
 
 #[derive(Debug, PartialEq)]
@@ -231,6 +233,25 @@ async fn a_long_pass_that_the_hub_has_overtaken_continues_and_joins() {
             let expected = Got::Joined(vec![first, second]);
             assert_eq!(answer.iter().find(|got| **got != expected), None);
             return;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_pass_that_cannot_read_ends_all_its_orders_with_the_error() {
+    let rig = Rig::start(Options::default(), false).await;
+    rig.run(async {
+        let replay = Replay::default();
+        let streams = ["a", "b"].map(|prefix| place(&rig, &replay, &[(prefix, 1)]));
+        let begin = import(Step::Begin(Default::default()));
+        rig.call(begin).await.unwrap();
+        assert!(!replay.serve_with_one_pass(&rig.etcd).await);
+        for Placed { mailbox, .. } in streams {
+            let Some(Mail::OrderEnded(Err(status))) = mailbox.pop(mailbox.round()) else {
+                panic!("the stream would wait for ever");
+            };
+            assert!(Refusal::IMPORTING.is(&status), "{status}");
         }
     })
     .await;
