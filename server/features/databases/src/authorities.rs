@@ -4,6 +4,7 @@
 //! must not allow reading another database. So an operator sets them only for a new and empty
 //! database. Later changes need the right to manage that database's users.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
@@ -78,13 +79,31 @@ pub fn describe(entry: &Entry) -> Vec<ClientAuthority> {
     described
 }
 
-/// Adds to the result of [`describe`] how many other databases trust each authority.
-pub fn count_others(described: &mut [ClientAuthority], entry: &Entry, catalog: &Catalog) {
-    for (authority, certificate) in described.iter_mut().zip(&entry.client_authorities) {
-        // The earlier states of a rewound database have its name.
-        let others = catalog.entries().filter(|other| other.name != entry.name);
-        let trusting = others.filter(|other| other.client_authorities.contains(certificate));
-        authority.other_databases = trusting.count() as u32;
+/// The names of the databases that trust each certificate.
+pub struct TrustedBy<'a>(BTreeMap<&'a Bytes, BTreeSet<&'a str>>);
+
+impl<'a> TrustedBy<'a> {
+    pub fn of(catalog: &'a Catalog) -> Self {
+        let mut trusted_by = TrustedBy(BTreeMap::new());
+        for entry in catalog.entries() {
+            for certificate in &entry.client_authorities {
+                let names = trusted_by.0.entry(certificate).or_default();
+                names.insert(&entry.name);
+            }
+        }
+        trusted_by
+    }
+
+    /// Adds to the result of [`describe`] how many other databases trust each authority.
+    pub fn count_others(&self, described: &mut [ClientAuthority], entry: &Entry) {
+        for (authority, certificate) in described.iter_mut().zip(&entry.client_authorities) {
+            let Some(names) = self.0.get(certificate) else {
+                continue;
+            };
+            // The earlier states of a rewound database have its name, so they do not count.
+            let own = usize::from(names.contains(entry.name.as_str()));
+            authority.other_databases = (names.len() - own) as u32;
+        }
     }
 }
 

@@ -127,4 +127,22 @@ mod tests {
         let entry: Entry = prost::Message::decode(&b"\xb8\x01\x07"[..]).unwrap();
         assert_eq!(entry.delete_at_counted_micros, Some(7));
     }
+
+    #[test]
+    fn a_counted_deadline_passes_with_the_count_whatever_the_date_says() {
+        let entry = Entry {
+            delete_at_micros: 1000 * HOUR_MICROS,
+            delete_at_counted_micros: Some(HOUR_MICROS),
+            ..Entry::default()
+        };
+        for cutoff_micros in [0, i64::MAX] {
+            for (counted_micros, has_passed) in [(HOUR_MICROS - 1, false), (HOUR_MICROS, true)] {
+                let times = Times {
+                    counted: Duration::from_micros(counted_micros),
+                    cutoff_micros,
+                };
+                assert_eq!(times.have_passed(&entry), has_passed, "{cutoff_micros}");
+            }
+        }
+    }
 }

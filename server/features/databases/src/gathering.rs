@@ -161,6 +161,10 @@ impl Gathering<'_> {
 }
 
 #[cfg(test)]
+#[path = "gathering_test.rs"]
+mod site_tests;
+
+#[cfg(test)]
 mod tests {
     use calamus_proto::v1::{Position, ReplicaStatus};
 

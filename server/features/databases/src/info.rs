@@ -211,3 +211,7 @@ fn without_copies(entry: &Entry) -> DatabaseInfo {
     }
     info
 }
+
+#[cfg(test)]
+#[path = "info_test.rs"]
+mod tests;

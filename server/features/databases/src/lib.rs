@@ -33,8 +33,12 @@ mod metrics;
 mod nodes;
 mod planner;
 #[cfg(test)]
+mod planner_safety_test;
+#[cfg(test)]
 mod planner_test;
 mod repairs;
+#[cfg(test)]
+mod rewind_steps_test;
 mod rewinds;
 #[cfg(test)]
 mod rewinds_test;

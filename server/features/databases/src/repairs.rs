@@ -199,4 +199,51 @@ mod tests {
         let begun = changed(&dropped(), &members, &[]).unwrap();
         assert!(!changed(&begun, &members, &mixed).unwrap().has_live_group());
     }
+
+    #[test]
+    fn each_repair_belongs_to_the_latest_drop_and_has_a_higher_incarnation() {
+        let all = ["n1", "n2", "n3"];
+        let mut entry = Entry {
+            drops: 3,
+            repaired_drop: 1,
+            incarnation: 5,
+            ..dropped()
+        };
+        for incarnation in [6, 7] {
+            let begun = changed(&entry, &all, &[kind::COPY]).unwrap();
+            assert_eq!((begun.repaired_drop, begun.incarnation), (3, incarnation));
+            entry = changed(&begun, &all, &[]).unwrap();
+            assert_eq!((entry.repaired_drop, entry.incarnation), (0, incarnation));
+        }
+    }
+
+    #[test]
+    fn no_repair_begins_before_the_drop_is_complete_or_if_the_database_cannot_return() {
+        let spoilers: [fn(&mut Entry); 5] = [
+            |entry| entry.set_state(State::Ready),
+            |entry| entry.set_state(State::Dropping),
+            |entry| entry.set_state(State::Deleting),
+            |entry| entry.delete_at_micros = calamus_host::catalog::AT_ONCE,
+            |entry| _ = entry.takeover.get_or_insert_default(),
+        ];
+        for spoil in spoilers {
+            let mut entry = dropped();
+            spoil(&mut entry);
+            assert_eq!(changed(&entry, &["n1", "n2", "n4"], &[kind::COPY]), None);
+        }
+    }
+
+    #[test]
+    fn a_repair_lasts_until_the_change_of_its_copies_is_finished() {
+        let all = ["n1", "n2", "n3"];
+        let unfinished: [fn(&mut Entry); 2] = [
+            |entry| entry.is_settled = false,
+            |entry| entry.holders[0].set_stage(Stage::Removed),
+        ];
+        for change in unfinished {
+            let mut entry = changed(&dropped(), &all, &[kind::COPY]).unwrap();
+            change(&mut entry);
+            assert_eq!(changed(&entry, &all, &[]), None);
+        }
+    }
 }

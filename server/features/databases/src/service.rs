@@ -30,9 +30,10 @@ use calamus_replication::version::{self, Capability};
 use tokio::sync::Mutex;
 use tonic::Request;
 
+use crate::authorities::{self, TrustedBy};
 use crate::info::{Survey, is_moving};
 use crate::nodes::Nodes;
-use crate::{authorities, endpoints, rules};
+use crate::{endpoints, rules};
 
 /// How long a change waits for its effect.
 const EFFECT_LIMIT: Duration = Duration::from_secs(2);
@@ -365,7 +366,12 @@ impl DatabasesService {
         let mut response = ListDatabasesResponse::default();
         if !entries.is_empty() {
             let survey = self.ask_about(&*named, &entries).await;
-            response.databases = entries.iter().map(|one| survey.describe(one)).collect();
+            let trusted_by = TrustedBy::of(&catalog);
+            for entry in entries {
+                let mut info = survey.describe(entry);
+                trusted_by.count_others(&mut info.client_authorities, entry);
+                response.databases.push(info);
+            }
         }
         // The check follows the reads, so that nothing from after a revocation leaves the node.
         Caller::of(&request).check_privilege()?;
@@ -544,7 +550,7 @@ impl DatabasesService {
             None => entry.set_state(State::Deleting),
         }
         let mut info = self.ask_about(&*named, &[&entry]).await.describe(&entry);
-        authorities::count_others(&mut info.client_authorities, &entry, &store.applied());
+        TrustedBy::of(&store.applied()).count_others(&mut info.client_authorities, &entry);
         Ok(info)
     }
 }

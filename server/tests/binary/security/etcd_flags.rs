@@ -16,7 +16,9 @@ use calamus_tls::{Dialer, Duty, Files, Protocols, Role, Rules, Tls, Version, fil
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::common::{LIMIT, Node, free_address, run, run_ok, stderr, stdout, text, wait_for};
+use crate::common::{
+    LIMIT, Node, free_address, open_databases, run, run_ok, stderr, stdout, text, wait_for,
+};
 use crate::etcd::put_request;
 
 /// The flags of kubeadm's manifest. A value that names a file of the fixtures stands for its path.
@@ -554,4 +556,33 @@ async fn a_certificate_without_a_name_must_sign_in_and_an_unknown_name_has_no_ri
     };
     let refusal = kv.compact(compaction).await.unwrap_err();
     assert_eq!(refusal.message(), "etcdserver: user name not found");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn an_anonymous_client_does_not_open_a_database_that_has_users() {
+    let tenants = free_address();
+    let server = Server::start(&format!(
+        "--cert-file=server.crt --key-file=shared.key --database-idle-s=1 \
+         --etcd-databases-listen=https://{tenants}"
+    ));
+    let (_, port) = tenants.rsplit_once(':').unwrap();
+    let own = &server.node.address;
+    run_ok(&[
+        "database",
+        "create",
+        "shop",
+        "--etcd-port",
+        port,
+        "--endpoints",
+        own,
+    ]);
+    put(channel(&tenants, "")).await.unwrap();
+    enable_auth(channel(&tenants, "")).await;
+    let is_closed = || open_databases(&server.node).is_empty();
+    wait_for("the database closes", || is_closed().then_some(()));
+
+    let refusal = put(channel(&tenants, "")).await.unwrap_err();
+    assert_eq!(refusal.message(), "etcdserver: user name is empty");
+    assert!(is_closed());
 }

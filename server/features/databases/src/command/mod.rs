@@ -14,7 +14,7 @@ use calamus_client::{Client, Options, ReadError, TxnError};
 use calamus_commands::common::{ClientArgs, block_on, print, waits_for};
 use calamus_commands::credentials::{CredentialFlags, act_as, database_name, user_peers, warn};
 use calamus_commands::databases::{as_json, as_table};
-use calamus_commands::{question, shared_names, table, unguarded};
+use calamus_commands::{question, shared_names, unguarded};
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::Outcome;
 use calamus_proto::v1::{
@@ -283,7 +283,7 @@ async fn drop_database(
         let text = format!(
             "Drop database `{}` with its {}, and delete it after {}?",
             info.name,
-            table::bytes(info.bytes),
+            show::size(&info),
             humantime::format_duration(time)
         );
         if !question::confirms(&text) {

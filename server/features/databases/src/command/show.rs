@@ -8,6 +8,15 @@ use calamus_commands::table::{self, or_dash};
 use calamus_commands::words::{moment, non_empty};
 use calamus_proto::v1::{ClientAuthority, DatabaseInfo, DatabaseState};
 
+/// The size of a database, which only its copies know.
+pub fn size(info: &DatabaseInfo) -> String {
+    if info.copies.iter().any(|copy| copy.is_reachable) {
+        table::bytes(info.bytes)
+    } else {
+        "data of unknown size".to_owned()
+    }
+}
+
 /// One line for the result of a change.
 pub fn summary(info: &DatabaseInfo) -> String {
     let name = &info.name;
@@ -100,4 +109,21 @@ pub fn details(info: &DatabaseInfo) -> String {
         text += &format!("{name:19}{}\n", escape(value.as_bytes()));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use calamus_proto::v1::DatabaseCopy;
+
+    use super::*;
+
+    #[test]
+    fn a_database_whose_copies_do_not_answer_does_not_look_empty() {
+        let mut info = DatabaseInfo::default();
+        info.copies.push(DatabaseCopy::default());
+        assert_eq!(size(&info), "data of unknown size");
+
+        info.copies[0].is_reachable = true;
+        assert_eq!(size(&info), table::bytes(0));
+    }
 }

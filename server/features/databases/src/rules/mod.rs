@@ -5,10 +5,14 @@
 //! nothing. Times are microseconds since 1970.
 
 mod create;
+#[cfg(test)]
+mod drops_test;
 mod input;
 pub mod rewind;
 #[cfg(test)]
 mod rules_test;
+#[cfg(test)]
+mod settings_test;
 
 use std::time::Duration;
 

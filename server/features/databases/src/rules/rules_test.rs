@@ -1,4 +1,4 @@
-use calamus_proto::v1::{CreateDatabaseRequest, EtcdRoutes};
+use calamus_proto::v1::{CreateDatabaseRequest, DatabaseSource, EtcdRoutes, RewindDatabaseRequest};
 
 use super::create::{MAX_CREATING, MAX_DATABASES};
 use super::*;
@@ -40,6 +40,12 @@ fn routes(request: &mut CreateDatabaseRequest) -> &mut EtcdRoutes {
     request.etcd.get_or_insert_default()
 }
 
+fn source(request: &mut CreateDatabaseRequest) -> &mut DatabaseSource {
+    let source = request.source.get_or_insert_default();
+    source.database = "db0".into();
+    source
+}
+
 #[test]
 fn a_bad_request_is_refused_with_its_field() {
     type Spoil = fn(&mut CreateDatabaseRequest);
@@ -51,6 +57,11 @@ fn a_bad_request_is_refused_with_its_field() {
         ("id: the database", |new| new.id = "0".repeat(32)),
         ("copies: a database", |new| new.copies = 8),
         ("at least 4 voters", |new| new.copies = 7),
+        ("copies: it differs", |new| {
+            new.copies = 1;
+            new.nodes = names("ab");
+        }),
+        ("name fewer nodes", |new| new.nodes = names("abcdefgh")),
         ("named twice", |new| new.nodes = names("aa")),
         ("no member", |new| new.nodes = names("az")),
         ("being removed", |new| new.nodes = names("d")),
@@ -63,6 +74,12 @@ fn a_bad_request_is_refused_with_its_field() {
         ("source.database", |new| {
             new.source.get_or_insert_default().database = "../x".into();
         }),
+        ("both name the moment", |new| {
+            let source = source(new);
+            source.to_txn = Some(1);
+            source.to_time_micros = Some(1);
+        }),
+        ("source.backup", |new| source(new).backup = "x".repeat(257)),
     ];
     let mut cluster = TestCluster::of("abcd");
     cluster.down = "c";
@@ -193,4 +210,64 @@ fn fewer_copies_give_up_those_on_silent_nodes_first() {
     cluster.down = "ac";
     assert_eq!(set(&mut cluster, 3).unwrap(), "bde");
     assert!(!cluster.entry(&id).is_settled);
+}
+
+#[test]
+fn a_name_that_several_dropped_databases_have_had_chooses_none() {
+    let mut cluster = TestCluster::of("abc");
+    let ids = [(); 2].map(|()| {
+        let id = cluster.create(|new| new.name = "shop".into()).unwrap();
+        cluster.settle();
+        cluster.drop_for(&id, None).unwrap();
+        cluster.entry(&id).set_state(State::Dropped);
+        id
+    });
+    let words = "2 dropped databases are called \"shop\"";
+    assert_refused(cluster.undrop_as("shop", ""), words);
+    assert_refused(cluster.drop_for("shop", Some(0)), words);
+    assert_eq!(cluster.undrop_as(&ids[0], "").unwrap(), ids[0]);
+}
+
+#[test]
+fn a_database_out_of_service_neither_moves_nor_changes_its_copies_nor_is_rewound() {
+    let spoilers: [fn(&mut Entry); 2] = [
+        |entry| entry.set_state(State::Dropped),
+        |entry| _ = entry.takeover.get_or_insert_default(),
+    ];
+    for spoil in spoilers {
+        let mut cluster = TestCluster::of("abcd");
+        let id = cluster.add("");
+        spoil(cluster.entry(&id));
+        let before = cluster.entries.clone();
+        assert_refused(cluster.move_to(&id, "bcd"), " move");
+
+        let nodes = cluster.nodes();
+        let refusal = set_copies(cluster.entry(&id), 1, &nodes, 0).unwrap_err();
+        assert!(refusal.message.contains("only one in service"), "{refusal}");
+
+        let mut request = RewindDatabaseRequest::default();
+        request.database.clone_from(&id);
+        request.to_txn = Some(1);
+        let refusal = rewind::source_of(&cluster.catalog(), &request, 0).unwrap_err();
+        assert!(refusal.message.contains("can be rewound"), "{refusal}");
+        assert_eq!(cluster.entries, before);
+    }
+}
+
+#[test]
+fn a_dropped_database_is_configured_but_none_that_cannot_return() {
+    let mut cluster = TestCluster::of("a");
+    let id = cluster.add("");
+    let mut request = ConfigureDatabaseRequest::default();
+    request.database.clone_from(&id);
+    request.suspended = Some(true);
+    let mut configure_in = |state| {
+        cluster.entry(&id).set_state(state);
+        configure(&cluster.catalog(), &request)
+    };
+    assert!(configure_in(State::Dropped).unwrap().is_suspended);
+    for state in [State::Deleting, State::Failed] {
+        let refusal = configure_in(state).unwrap_err();
+        assert!(refusal.message.contains("create it again"), "{refusal}");
+    }
 }
