@@ -190,7 +190,13 @@ pub(crate) fn default_client_options() -> Options {
 
 /// Short timeouts, for the other scenarios. Their clients abandon and repeat many more attempts,
 /// which the checks then cover.
-pub(crate) fn client_options() -> Options {
+///
+/// Clients with TLS keep the defaults. After a restart they all connect at once, so on a busy machine
+/// they would abandon their handshakes, and the repeated ones would keep the machine busy.
+pub(crate) fn client_options(credentials: &Credentials) -> Options {
+    if credentials.dialer().is_secure() {
+        return default_client_options();
+    }
     Options {
         attempt_timeout: Duration::from_millis(500),
         connect_timeout: Duration::from_millis(300),
@@ -221,7 +227,8 @@ impl Load {
         options: &LoadOptions,
         timeline: Arc<Timeline>,
     ) -> Result<Load> {
-        Load::begin_with(addresses, credentials, options, client_options(), timeline).await
+        let timeouts = client_options(credentials);
+        Load::begin_with(addresses, credentials, options, timeouts, timeline).await
     }
 
     /// As [`Load::begin_as`], with other options for the clients.

@@ -79,7 +79,9 @@ async fn client_of_members(cluster: &Cluster) -> Result<Client> {
         }
         addresses.push(member.address());
     }
-    let client = Client::connect_as(addresses, load::client_options(), cluster.credentials()).await;
+    let credentials = cluster.credentials();
+    let options = load::client_options(&credentials);
+    let client = Client::connect_as(addresses, options, credentials).await;
     client.context("cannot connect to the members")
 }
 

@@ -197,10 +197,15 @@ async fn run_on_new_cluster(
         rate: settings.rate,
         seed: settings.seed,
     };
+    let own_options = if topology.moves_to_tls {
+        load::default_client_options()
+    } else {
+        load::client_options(&credentials)
+    };
     let client_options = if scenario.is_comparable() {
         load::default_client_options()
     } else {
-        load::client_options()
+        own_options.clone()
     };
     let load = Load::begin_with(
         &cluster.addresses(),
@@ -213,9 +218,9 @@ async fn run_on_new_cluster(
     if matches!(topology.outside, Outside::StandbySite) {
         load.renew_ended_sessions();
     }
-    let client = cluster.client(load::client_options()).await?;
+    let client = cluster.client(own_options.clone()).await?;
     let admin = match cluster.database() {
-        Some(_) => cluster.client_of_default(load::client_options()).await?,
+        Some(_) => cluster.client_of_default(own_options).await?,
         None => client.clone(),
     };
     let mut stage = Stage {

@@ -76,7 +76,7 @@ pub async fn run_running_as(
     }
     let client = Client::connect_as(
         cluster.endpoints.clone(),
-        load::client_options(),
+        load::client_options(&credentials),
         credentials.clone(),
     )
     .await;
@@ -304,8 +304,8 @@ impl RunningCluster {
     /// # Errors
     /// If the trees may still exist.
     pub async fn drop_trees_as(&self, credentials: Credentials) -> Result<()> {
-        let client =
-            Client::connect_as(self.endpoints.clone(), load::client_options(), credentials).await;
+        let options = load::client_options(&credentials);
+        let client = Client::connect_as(self.endpoints.clone(), options, credentials).await;
         drop_trees(&client.context(still_there())?).await
     }
 }

@@ -16,6 +16,8 @@ use crate::timeline::{ReportedRole, Timeline};
 const INTERVAL: Duration = Duration::from_millis(100);
 /// A node that takes longer to respond is recorded as silent.
 const TIMEOUT: Duration = Duration::from_millis(250);
+/// A handshake outlasts the poll that began it. Otherwise each poll of a busy node would begin another.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub(super) struct RolePoller {
@@ -34,7 +36,8 @@ impl RolePoller {
 
     /// Replaces the polled nodes, which are given by name and address.
     pub(super) fn set<'a>(&self, nodes: impl Iterator<Item = (&'a str, &'a str)>) {
-        let connect = |address| lazy_channel_with(self.credentials.dialer(), address, TIMEOUT).ok();
+        let dialer = self.credentials.dialer();
+        let connect = |address| lazy_channel_with(dialer, address, CONNECT_TIMEOUT).ok();
         *self.nodes.lock() = nodes
             .filter_map(|(name, address)| Some((name.to_owned(), connect(address)?)))
             .collect();

@@ -115,7 +115,7 @@ fn a_drill_of_a_named_database_with_access_control_loses_a_member_and_a_replica(
             .next()?
             .ok()
     });
-    let exit = drill.wait();
+    let exit = drill.run_to_end();
     assert!(exit.success(), "{}", std::fs::read_to_string(log).unwrap());
 }
 
