@@ -135,12 +135,14 @@ impl Soak {
             &json!({ "full_rate": full, "planned_rate": rate }),
         );
         traffic.pace(rate);
+        traffic.take_slowest();
 
         for number in 0..args.intervals {
             let mut interval = self.interval(number, args).await?;
             let measured = traffic.take_measured()?;
             (interval.rate, interval.p99_ms) =
                 (measured.operations_a_second(), measured.quantile(0.99));
+            interval.slowest_ms = traffic.take_slowest().as_secs_f64() * 1e3;
             interval.print(number + 1, args.json);
             self.intervals.push(interval);
         }

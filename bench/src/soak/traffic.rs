@@ -5,7 +5,7 @@
 //! was acknowledged for it.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -29,6 +29,8 @@ struct Controls {
     period: OnceLock<Duration>,
     stop: AtomicBool,
     measured: Mutex<WorkloadResult>,
+    /// The longest time from the sending of a put to its answer.
+    slowest_micros: AtomicU64,
 }
 
 /// The number of a writer's acknowledged puts, and the last value of each key.
@@ -55,6 +57,7 @@ impl Traffic {
             period: OnceLock::new(),
             stop: AtomicBool::new(false),
             measured,
+            slowest_micros: AtomicU64::new(0),
         });
         let mut writers = JoinSet::new();
         for writer in 0..workload.clients as u64 {
@@ -102,6 +105,12 @@ impl Traffic {
             seconds,
             ..std::mem::replace(&mut *measured, WorkloadResult::new())
         })
+    }
+
+    /// The slowest answer since the last call. It tells a stall of the cluster from a backlog of the
+    /// writers.
+    pub fn take_slowest(&self) -> Duration {
+        Duration::from_micros(self.controls.slowest_micros.swap(0, Relaxed))
     }
 
     /// Stops the writers, and compares what they wrote with what is watched and stored. Returns the
@@ -163,9 +172,12 @@ async fn write(
         );
         let filling = &values[rand::random_range(0..values.len())][HEAD_BYTES..];
         let value = Bytes::from([&writer.to_be_bytes(), &number.to_be_bytes(), filling].concat());
+        let sent = Instant::now();
         session
             .txn(Txn::new().put(TREE, key.clone(), value.clone()))
             .await?;
+        let micros = sent.elapsed().as_micros() as u64;
+        controls.slowest_micros.fetch_max(micros, Relaxed);
         controls
             .measured
             .lock()

@@ -16,7 +16,10 @@ use crate::report::{Figures, Ratios, Table, median, mib};
 #[derive(Clone, Debug, Default)]
 pub struct Interval {
     pub rate: f64,
+    /// Counted from when each put was due.
     pub p99_ms: f64,
+    /// Counted from when the put was sent.
+    pub slowest_ms: f64,
     pub events: Vec<&'static str>,
     memory_mib: f64,
     data_mib: f64,
@@ -43,6 +46,7 @@ impl Interval {
         let Interval {
             rate,
             p99_ms,
+            slowest_ms,
             events,
             memory_mib,
             data_mib,
@@ -50,14 +54,15 @@ impl Interval {
             descriptors,
         } = self;
         let text = format!(
-            "{number:>3} {rate:>7.0} op/s   p99 {p99_ms:>7.1} ms   MiB: RssAnon \
-             {memory_mib:>4.0}, data {data_mib:>4.0}, journal {journal_mib:>5.0}   descriptors \
-             {descriptors:>3}   {}",
+            "{number:>3} {rate:>7.0} op/s   p99 {p99_ms:>7.1} ms   slowest answer \
+             {slowest_ms:>5.0} ms   MiB: RssAnon {memory_mib:>4.0}, data {data_mib:>4.0}, journal \
+             {journal_mib:>5.0}   descriptors {descriptors:>3}   {}",
             events.join(", ")
         );
         let value = json!({
             "interval": number, "operations_a_second": rate, "p99_ms": p99_ms, "rss_anon_mib": memory_mib,
             "data_mib": data_mib, "journal_mib": journal_mib, "descriptors": descriptors, "events": events,
+            "slowest_answer_ms": slowest_ms,
         });
         print_line(json, &text, &value);
     }
@@ -185,6 +190,7 @@ fn growth_fails_the_checks_but_a_spike_does_not() {
         let interval = |level: f64| Interval {
             rate: 100.0 / level,
             p99_ms: level,
+            slowest_ms: level,
             events: Vec::new(),
             memory_mib: level,
             data_mib: level,
