@@ -16,7 +16,7 @@ from urllib.error import HTTPError
 from urllib.parse import urlencode
 
 import patterns
-from rig import fetch, wait_for
+from rig import LIMIT_SECONDS, fetch, wait_for
 from testbed import Testbed, clean_environment
 
 NODES = ["n1", "n2", "n3"]
@@ -124,9 +124,16 @@ class Trial:
 
 
 def ask(prometheus: str, call: str, **parameters: str | float) -> list[dict[str, Any]]:
-    with fetch(f"http://{prometheus}/api/v1/{call}?{urlencode(parameters)}") as answer:
-        result = json.load(answer)["data"]["result"]
-    return sorted(result, key=lambda series: sorted(series["metric"].items()))
+    """A remote read can fail during an election. Prometheus then only warns, and leaves the series out."""
+    end = time.monotonic() + LIMIT_SECONDS
+    while True:
+        with fetch(f"http://{prometheus}/api/v1/{call}?{urlencode(parameters)}") as answer:
+            document = json.load(answer)
+        failures = [warning for warning in document.get("warnings", []) if "remote_read" in warning]
+        if not failures:
+            return sorted(document["data"]["result"], key=lambda series: sorted(series["metric"].items()))
+        assert time.monotonic() < end, f"{parameters}: {failures}"
+        time.sleep(0.1)
 
 
 def wait_for_samples(reader: str, after: float) -> None:

@@ -119,13 +119,17 @@ pub fn free_address() -> String {
 }
 
 /// Polls until there is a result. Panics with `what` after [`LIMIT`].
-pub fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+pub fn wait_for<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
+    wait_at_most(LIMIT, what, poll)
+}
+
+fn wait_at_most<T>(limit: Duration, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let began = Instant::now();
     loop {
         if let Some(found) = poll() {
             return found;
         }
-        assert!(began.elapsed() < LIMIT, "timed out: {what}");
+        assert!(began.elapsed() < limit, "timed out: {what}");
         // Many polls start a process, so back off and leave the CPU to concurrent tests.
         std::thread::sleep(
             (began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(50)),
@@ -156,7 +160,10 @@ pub fn voters(endpoints: &str, count: usize) -> Vec<Value> {
 pub fn open_databases(node: &Node) -> Vec<String> {
     let listed = wait_for("the list of databases", || {
         let status = run_json(&["status", "--endpoints", &node.address])?;
-        status["databases"].as_array().cloned()
+        let all = status["databases"].as_array()?;
+        // A copy that answers too late is listed as not open.
+        let is_late = |one: &Value| one["copies"][0]["reachable"] == false;
+        (!all.iter().any(is_late)).then(|| all.clone())
     });
     let open = listed.iter().filter(|one| one["copies"][0]["open"] == true);
     open.map(|one| one["name"].as_str().unwrap().to_owned())
@@ -237,6 +244,13 @@ impl Process {
     /// Waits until the process exits.
     pub fn wait(&mut self) -> ExitStatus {
         wait_for("the exit of a process", || self.child.try_wait())
+    }
+
+    /// Waits for a process that limits each of its own steps, and may take longer than [`LIMIT`] in all.
+    pub fn run_to_end(&mut self) -> ExitStatus {
+        wait_at_most(10 * LIMIT, "the end of a long process", || {
+            self.child.try_wait()
+        })
     }
 
     /// Sends a signal and waits until the process exits.

@@ -48,8 +48,10 @@ func TestSoakOfThreeControlPlanes(t *testing.T) {
 	backups := t.TempDir()
 	tenants := []*tenant{{name: "red"}, {name: "green"}, {name: "blue"}}
 	members := startSharedCluster(t, tenants, schedule(backups, t.TempDir(), length))
+	// The API server drops the fraction of a second, and its events would then seem to expire early.
+	eventTTL := (length / 8).Truncate(time.Second)
 	for _, each := range tenants {
-		each.start(t, members, length/8)
+		each.start(t, members, eventTTL)
 	}
 	for _, each := range tenants {
 		each.listsAtStart = each.lists()

@@ -14,6 +14,9 @@ use super::promise::PermittedLog;
 use super::{Failure, failed, wrong};
 use crate::oracle::{Entry, common};
 
+/// Far more than a seeding of these small databases needs.
+const MAX_RESUMPTIONS: u32 = 10_000;
+
 /// Two nodes and the committed log.
 pub struct Pair {
     /// The nodes.
@@ -194,7 +197,7 @@ impl Pair {
         self.send_other(FrameKind::Blank, Vec::new())
     }
 
-    /// Seeds the follower from the leader, and calls `between` after each chunk.
+    /// Seeds the follower from the leader, and calls `between` after each chunk with content.
     ///
     /// Unless `pieces` is [`u32::MAX`], the stream is interrupted and resumed after every `pieces`
     /// chunks. It then resumes once more after verification, with a newly committed entry.
@@ -225,7 +228,9 @@ impl Pair {
         let mut count = 0;
         self.follower().set_activity("seed");
         let mut again = interrupts;
+        let mut resumptions = 0;
         loop {
+            let mut is_done = false;
             source = if interrupts {
                 source.frames_beside()
             } else {
@@ -234,15 +239,21 @@ impl Pair {
             while let Some(chunk) = source.next(32 << 10).map_err(failed("seed source"))? {
                 if let SeedChunk::Done { last, .. } = &chunk {
                     count = last.map_or(0, |last| last.index.0 as usize + 1);
+                    is_done = true;
                 }
+                let is_keep_alive = matches!(&chunk, SeedChunk::Frames(sent) if sent.is_empty());
                 receiver.feed(chunk).map_err(failed("seed"))?;
+                if is_keep_alive {
+                    // It stands for free pages, and does not move the position for a resumption.
+                    continue;
+                }
                 between(self, chunks)?;
                 chunks += 1;
                 if interrupts && chunks.is_multiple_of(pieces) {
                     break;
                 }
             }
-            if count > 0 {
+            if is_done {
                 if !std::mem::take(&mut again) {
                     break;
                 }
@@ -253,12 +264,15 @@ impl Pair {
                 self.send_other(FrameKind::Blank, Vec::new())?;
                 self.commit(usize::MAX);
                 self.apply(leader, usize::MAX)?;
-                count = 0;
             }
             drop(source);
             let resume = receiver
                 .resume()
                 .ok_or_else(|| wrong("nothing was received".to_owned()))?;
+            resumptions += 1;
+            if resumptions > MAX_RESUMPTIONS {
+                return Err(wrong(format!("the seeding does not get past {resume:?}")));
+            }
             source = self
                 .leader()
                 .engine()

@@ -25,8 +25,13 @@ async fn the_status_and_the_wait_cover_all_databases_and_open_none() {
     cluster.all_closed().await;
     cluster.json("cluster wait --all-databases").await;
     until_status_says(&cluster, "health: healthy; 3 of 3 databases").await;
-    let status = cluster.json("status").await;
-    assert_eq!(status["databases"][1]["copies"][0]["state"], "closed");
+    let copy = until("the copy is listed", LIMIT, async || {
+        let status = cluster.json("status").await;
+        let copy = &status["databases"][1]["copies"][0];
+        (copy["reachable"] == true).then(|| copy.clone())
+    })
+    .await;
+    assert_eq!(copy["state"], "closed");
     let both = cluster.run("status --all-databases --database shop").await;
     assert_eq!(both.status.code(), Some(2), "{both:?}");
 
@@ -39,7 +44,12 @@ async fn the_status_and_the_wait_cover_all_databases_and_open_none() {
     cluster
         .json("cluster wait --all-databases --ready --caught-up n3")
         .await;
-    let copies = cluster.settled("busy").await.copies;
+    let copies = until("all copies answer", LIMIT, async || {
+        let copies = cluster.settled("busy").await.copies;
+        let all_answer = copies.iter().all(|copy| copy.is_reachable);
+        all_answer.then_some(copies)
+    })
+    .await;
     assert!(
         copies.iter().all(|copy| copy.last_index >= 10),
         "{copies:?}"

@@ -251,6 +251,11 @@ async fn followers_and_replicas_write_and_read_exact_samples_through_a_failover(
     follower.write(&all[..1]).await.is(200, "");
     cluster.restart(leader);
 
+    let serves_again = async || {
+        let answer = replica.post(READ, body_of(&[Query::all()])).await;
+        (answer.status != 503).then_some(())
+    };
+    until("the replica has found the new leader", LIMIT, serves_again).await;
     assert!(replica.read(Query::all()).await == all);
     assert_eq!(follower.read(Query::of_names("=~", "a|c")).await, all[..1]);
     assert_eq!(follower.read(Query::of_names("!~", "a.*")).await, all[2..]);

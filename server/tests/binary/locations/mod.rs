@@ -42,11 +42,11 @@ fn json(output: &Output) -> Value {
 }
 
 fn health_of(node: &Node, database: &str) -> Value {
-    let listed = json(&try_call(node, "cluster status --json"));
-    let all = listed["health"]["databases"]
-        .as_array()
-        .cloned()
-        .unwrap_or_default();
+    let all = wait_for("the health is known", || {
+        let listed = json(&try_call(node, "cluster status --json"));
+        let all = listed["health"]["databases"].as_array()?;
+        (!all.is_empty()).then(|| all.clone())
+    });
     let found = all
         .into_iter()
         .find(|one| one["name"] == database && one["dropped"] != true);

@@ -112,9 +112,11 @@ fn two_correct_clocks_outvote_the_leader() {
     let leader = bed.node_with_a_clock(-YEAR);
     let _others = ["n2", "n3"].map(|name| bed.node(name, &["--join", &leader.address]));
     leader.process.wait_for_log("this machine's clock is");
-    let said =
-        String::from_utf8(run(&["cluster", "status", "--endpoints", &leader.address]).stdout)
-            .unwrap();
+    let said = wait_for("the status names a wrong clock", || {
+        let output = run(&["cluster", "status", "--endpoints", &leader.address]);
+        let said = String::from_utf8(output.stdout).unwrap();
+        said.contains("its clock is").then_some(said)
+    });
     assert!(
         said.contains("n1: its clock is 365 days behind") && !said.contains("n2: its clock"),
         "{said}"

@@ -259,7 +259,11 @@ async fn only_a_tenant_changes_its_authorities_and_each_node_follows() {
     put(kept).await.unwrap();
     put(channel(0, &new)).await.unwrap();
 
-    secure.says(text(&new.client), &trust(&new.ca_file));
+    // The number of authorities stays the same.
+    let next = Tenant::new(&secure, "next");
+    let contents = [&new, &next].map(|one| std::fs::read_to_string(&one.ca_file).unwrap());
+    std::fs::write(&both, contents.concat()).unwrap();
+    secure.says(text(&new.client), &trust(&both));
     for (node, old_watch) in old_watches.into_iter().enumerate() {
         assert_ends(old_watch).await;
         put(channel(node, &old)).await.unwrap_err();
@@ -271,6 +275,12 @@ async fn only_a_tenant_changes_its_authorities_and_each_node_follows() {
         said.contains("another database trusts the authority"),
         "{said}"
     );
+    // After a slow creation, the command takes its warning from such a look-up.
+    let red = secure.admin.database_info("red").await.unwrap();
+    let authorities = red.client_authorities.iter();
+    let others: Vec<_> = authorities.map(|one| one.other_databases).collect();
+    assert_eq!(others, [1, 0]);
+
     let without_admin = format!("database create green --client-ca {}", text(&old.ca_file));
     secure.refuses("admin", &without_admin, "--admin");
     secure.end().await;

@@ -12,7 +12,7 @@ use super::identities::{Tenant, USER, assert_ends, paths_of_both_apis, put, watc
 use super::tenants::{channel, create};
 use super::walk::error_of;
 use super::{Secure, role};
-use crate::common::{BackupBed, stdout, text};
+use crate::common::{BackupBed, stdout, text, wait_for};
 
 /// None of these shows a key or a value.
 const CALLS_OF_OPERATORS: [&str; 10] = [
@@ -123,8 +123,12 @@ async fn an_operator_lists_ends_and_keeps_out_the_clients_of_one_database() {
     // Each row is a node, a user and whether it is forwarded.
     let listed = |database: &str| {
         let line = format!("database connections {database} --json");
-        let document: Value =
-            serde_json::from_str(&stdout(&secure.attempt("admin", &line))).unwrap();
+        let document = wait_for("all nodes answer", || {
+            let output = stdout(&secure.attempt("admin", &line));
+            let found: Value = serde_json::from_str(&output).unwrap();
+            let all_answer = found["unconfirmed"].as_array().unwrap().is_empty();
+            all_answer.then_some(found)
+        });
         let mut clients = document["clients"].as_array().unwrap().clone();
         clients.retain(|one| one["calls"] != 0);
         let row = |one: &Value| format!("{} {} {}", one["node"], one["user"], one["forwarded"]);

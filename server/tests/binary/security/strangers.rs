@@ -167,10 +167,16 @@ async fn a_closed_copy_that_has_missed_a_new_password_catches_up_once() {
         .change_access(password_for_admin())
         .await
         .unwrap();
-    let info = secure.admin.database_info("a").await.unwrap();
-    let leader = (1..3)
-        .find(|node| secure.cluster.name(*node) == info.leader)
-        .unwrap();
+    let wait = Wait::until("the leader is listed");
+    let leader = loop {
+        // The database may have closed again.
+        admin.cluster().access().await.unwrap();
+        let info = secure.admin.database_info("a").await.unwrap();
+        if let Some(node) = (1..3).find(|node| secure.cluster.name(*node) == info.leader) {
+            break node;
+        }
+        wait.pause().await.unwrap();
+    };
     drop(admin);
     secure.wait_until_all_are_closed().await;
 
@@ -223,6 +229,12 @@ async fn call_as_stranger(secure: &Secure, database: &str, wrong_token: &str) {
     ] {
         let refusal = error_of(to.clone(), token, path, &message).await.unwrap();
         assert!(refusal.message().contains(words), "{refusal:?}");
+    }
+    // A caller without TLS does not even learn whether the database exists.
+    for name in [database, "missing"] {
+        let plain = channel(secure, &Credentials::default(), name);
+        let refusal = error_of(plain, None, "/calamus.v1.Kv/Get", &[]).await;
+        assert_eq!(reason(&refusal.unwrap()), "tls_required", "{name}");
     }
     let json = r#"{"name": "admin", "password": "x"}"#;
     for (path, authorization, body, expected) in [

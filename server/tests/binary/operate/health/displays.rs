@@ -35,7 +35,7 @@ impl Observer {
 }
 
 /// Whether a display shows the trouble now.
-type Agrees = fn(&Observer, &Trouble) -> bool;
+pub type Agrees = fn(&Observer, &Trouble) -> bool;
 
 pub const DISPLAYS: [(&str, Agrees); 9] = [
     ("status", |observer, trouble| {

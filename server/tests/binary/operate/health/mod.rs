@@ -9,12 +9,14 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use self::displays::DISPLAYS;
+use self::displays::{Agrees, DISPLAYS, Observer};
 use self::scene::Scene;
 
 const DATABASES: [&str; 4] = ["default", "open", "closed", "dropped"];
 /// The time from a trouble until all displays show it.
 const AGREEMENT_LIMIT: Duration = Duration::from_secs(10);
+/// Most checks start a process. Without a pause between them, the nodes would get too little CPU time.
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
 struct Trouble {
     name: &'static str,
@@ -126,19 +128,27 @@ fn all_displays_of_a_loaded_cluster_agree_on_each_trouble_of_each_kind_of_databa
         let observer = &scene.observer;
         std::thread::scope(|threads| {
             for (name, agrees) in DISPLAYS {
-                threads.spawn(move || {
-                    // A look counts if it has begun in time.
-                    loop {
-                        let is_last_look = began.elapsed() > AGREEMENT_LIMIT;
-                        if agrees(observer, trouble) {
-                            return;
-                        }
-                        let status = observer.text(&["status"]);
-                        assert!(!is_last_look, "{}: {name} differs\n{status}", trouble.name);
-                    }
-                });
+                threads.spawn(move || await_agreement(observer, trouble, name, agrees));
             }
         });
         println!("{}: {:.1?}", trouble.name, began.elapsed());
+    }
+}
+
+/// Looks at the display `name` until it shows the trouble. A look counts if it has begun in time.
+fn await_agreement(observer: &Observer, trouble: &Trouble, name: &str, agrees: Agrees) {
+    let began = Instant::now();
+    loop {
+        let is_last_look = began.elapsed() > AGREEMENT_LIMIT;
+        if agrees(observer, trouble) {
+            return;
+        }
+        assert!(
+            !is_last_look,
+            "{}: {name} differs\n{}",
+            trouble.name,
+            observer.text(&["status"])
+        );
+        std::thread::sleep(LOOK_INTERVAL);
     }
 }

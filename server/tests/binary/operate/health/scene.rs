@@ -79,6 +79,8 @@ impl Scene {
         fs::remove_dir_all(&folder).unwrap();
         self.restart(&[2], &[]);
         wait_for("the copy is made again", || folder.exists().then_some(()));
+        // The displays' time limit begins once the new copy has joined its group.
+        self.succeed(&["cluster", "wait", "--all-databases", "--for=60"]);
     }
 
     /// Calls `Cluster.Freeze` on each copy of `default` and of `open`.
