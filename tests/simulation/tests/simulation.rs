@@ -3,8 +3,6 @@
 
 use std::process::{Command, Output};
 
-use calamus_host::config::overrides::CopyStep;
-
 fn simulate(arguments: &[&str]) -> (bool, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_calamus-simulation"));
     let run = command.arg("--jobs=1").args(arguments).output();
@@ -53,36 +51,6 @@ fn a_planted_bug_is_found_and_the_printed_command_repeats_it() {
     assert!(repeated.contains(" VIOLATION: "), "{repeated}");
 }
 
-/// Eight seeds usually suffice. What a seed meets depends on the order of its threads, which any
-/// change to the code may alter, so the test goes on while an event is missing.
-#[test]
-#[ignore = "long"]
-fn the_first_seeds_crash_after_every_step_of_a_copy_and_have_every_theme() {
-    let events = [
-        "runs with a full database",
-        "runs with a hung database",
-        "runs with a damaged database",
-        "operator removes a node",
-        "operator database catalog recovered",
-        "copies given up beside one that is as new",
-        "calls to a dropped database",
-        "pairs of equal copies",
-    ];
-    let mut missing = Vec::from(events.map(str::to_owned));
-    for step in CopyStep::ALL {
-        missing.push(format!("power cuts after the step {step:?}\n"));
-    }
-    for seed in 1..=26 {
-        let (has_passed, run) = simulate(&["--databases", &format!("--seed={seed}")]);
-        assert!(has_passed, "{run}");
-        missing.retain(|event| !run.contains(event));
-        if missing.is_empty() {
-            return;
-        }
-    }
-    panic!("no seed has {missing:?}");
-}
-
 /// Searches until a seed finds `bug`, and returns the violation. That seed must pass without the bug.
 fn assert_found(bug: &str, mode: &[&str]) -> String {
     let plant = format!("--plant={bug}");
@@ -102,29 +70,61 @@ fn a_read_without_a_quorum_is_found() {
     assert_found("read_index_without_quorum", &["--fault=Partition"]);
 }
 
-#[test]
-#[ignore = "long"]
-fn a_missing_range_check_gives_an_eleventh_seat() {
-    let violation = assert_found("range_check_skipped", &[]);
-    assert!(violation.contains("of 10 seats"), "{violation}");
-}
-
-#[test]
-#[ignore = "long"]
-fn a_skipped_hook_makes_an_index_differ_from_its_tree() {
-    let violation = assert_found("index_hook_skipped", &["--layers"]);
-    assert!(violation.contains("differs from its tree"), "{violation}");
-}
-
-#[test]
-#[ignore = "long"]
-fn a_vote_after_the_loss_of_the_last_segment_is_found() {
-    assert_found("journal.mark_ignored", &["--fault=Loss"]);
-}
-
 /// These searches may need dozens of seeds, and they test the simulation instead of the product.
 mod before_release {
-    use super::assert_found;
+    use calamus_host::config::overrides::CopyStep;
+
+    use super::{assert_found, simulate};
+
+    /// Eight seeds usually suffice. What a seed meets depends on the order of its threads, which any
+    /// change to the code may alter, so the test goes on while an event is missing.
+    #[test]
+    #[ignore = "before a release"]
+    fn the_first_seeds_crash_after_every_step_of_a_copy_and_have_every_theme() {
+        let events = [
+            "runs with a full database",
+            "runs with a hung database",
+            "runs with a damaged database",
+            "operator removes a node",
+            "operator database catalog recovered",
+            "copies given up beside one that is as new",
+            "calls to a dropped database",
+            "pairs of equal copies",
+        ];
+        let mut missing = Vec::from(events.map(str::to_owned));
+        for step in CopyStep::ALL {
+            missing.push(format!("power cuts after the step {step:?}\n"));
+        }
+        for seed in 1..=26 {
+            let (has_passed, run) = simulate(&["--databases", &format!("--seed={seed}")]);
+            assert!(has_passed, "{run}");
+            missing.retain(|event| !run.contains(event));
+            if missing.is_empty() {
+                return;
+            }
+        }
+        panic!("no seed has {missing:?}");
+    }
+
+    #[test]
+    #[ignore = "before a release"]
+    fn a_missing_range_check_gives_an_eleventh_seat() {
+        let violation = assert_found("range_check_skipped", &[]);
+        assert!(violation.contains("of 10 seats"), "{violation}");
+    }
+
+    #[test]
+    #[ignore = "before a release"]
+    fn a_skipped_hook_makes_an_index_differ_from_its_tree() {
+        let violation = assert_found("index_hook_skipped", &["--layers"]);
+        assert!(violation.contains("differs from its tree"), "{violation}");
+    }
+
+    #[test]
+    #[ignore = "before a release"]
+    fn a_vote_after_the_loss_of_the_last_segment_is_found() {
+        assert_found("journal.mark_ignored", &["--fault=Loss"]);
+    }
 
     #[test]
     #[ignore = "before a release"]
