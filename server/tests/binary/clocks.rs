@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::{LIMIT, text};
+use crate::common::{LIMIT, Node, client, text};
 
 /// The environment of a process whose clocks obey this module.
 pub fn environment(home: &Path) -> [(&'static str, String); 4] {
@@ -36,7 +36,7 @@ pub fn set_ahead(home: &Path, seconds: u64) {
     std::fs::rename(next, home.join("ahead")).unwrap();
 }
 
-/// Lets no timer of the process expire from now on.
+/// Stops the timers of the process. Each reading of its clock still adds a microsecond.
 pub fn stop(home: &Path) {
     std::fs::write(home.join("stop"), "").unwrap();
 }
@@ -47,4 +47,20 @@ pub async fn stop_during<T>(home: &Path, work: impl Future<Output = T>) -> T {
     let done = tokio::time::timeout(LIMIT, work).await;
     std::fs::remove_file(home.join("stop")).unwrap();
     done.expect("the work waits for no timer")
+}
+
+/// A node may write on its own just after its clock has stopped, and the test's write must still end.
+#[tokio::test]
+async fn a_node_with_a_stopped_clock_commits_several_writes() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("n1");
+    let flags = ["--bootstrap", "--name", "n1", "--listen", "127.0.0.1:0"];
+    let node = Node::spawn_with(&dir, &flags, &environment(temp.path())).when_ready();
+    let client = client(&node.address).await;
+    let writes = async {
+        for key in ["a", "b", "c"] {
+            client.tree("t").put(key, "value").await.unwrap();
+        }
+    };
+    stop_during(temp.path(), writes).await;
 }

@@ -10,6 +10,9 @@
 
 #define SECOND_NS 1000000000LL
 #define LONGEST_SLEEP_MS 100
+/* Each reading of a stopped clock adds this much. If two syncs end within a microsecond, openraft
+   sleeps before it reports the second, and that sleep would never end. */
+#define READING_NS 1000
 
 static long linked_seconds(const char *variable) {
   char seconds[32] = "";
@@ -33,8 +36,12 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     long long *stopped_ns = &stopped[is_raw];
     /* Another thread may have returned a later time than the first reading. */
     syscall(SYS_clock_gettime, clock, now);
-    __sync_val_compare_and_swap(stopped_ns, 0, now->tv_sec * SECOND_NS + now->tv_nsec);
-    *now = (struct timespec){*stopped_ns / SECOND_NS, *stopped_ns % SECOND_NS};
+    long long real_ns = now->tv_sec * SECOND_NS + now->tv_nsec;
+    __sync_val_compare_and_swap(stopped_ns, 0, real_ns);
+    long long read_ns = __sync_fetch_and_add(stopped_ns, READING_NS);
+    /* The clock must not go back when it resumes. */
+    if (read_ns < real_ns)
+      *now = (struct timespec){read_ns / SECOND_NS, read_ns % SECOND_NS};
   }
   if (clock == CLOCK_MONOTONIC && getenv("CLOCK_FAST")) {
     long long fast_ns = 2 * (now->tv_sec * SECOND_NS + now->tv_nsec);
