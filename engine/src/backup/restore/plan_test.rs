@@ -118,7 +118,11 @@ fn a_moment_next_to_any_commit_or_backup_gives_the_state_then_or_is_outside_the_
     for micros in moments.iter().flat_map(|micros| micros - 1..=micros + 1) {
         let is_restorable = times.iter().any(|range| range.contains(&micros));
         let then = commits.iter().rfind(|(at, _)| *at <= micros);
-        let expected = then.filter(|_| is_restorable).map(|(_, txn_id)| *txn_id);
+        let expected = if is_restorable {
+            then.map(|(_, txn_id)| *txn_id)
+        } else {
+            None
+        };
         assert_eq!(
             txn_at_time(&backups, &catalog, micros),
             expected,

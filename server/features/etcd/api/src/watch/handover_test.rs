@@ -221,8 +221,11 @@ impl Bed {
     /// Lets the hub read up to so many revisions, unless it is reading. It refuses watchers of
     /// `unseen` further ones, as it does if its snapshot is newer than theirs.
     fn begin_read(&mut self, revisions: i64, unseen: i64) {
+        if self.reading.is_some() {
+            return;
+        }
         let hub = self.rig.etcd.hub();
-        let Some(from) = hub.next_to_read().filter(|_| self.reading.is_none()) else {
+        let Some(from) = hub.next_to_read() else {
             return;
         };
         let snapshot = self.rig.etcd.applied().unwrap();
