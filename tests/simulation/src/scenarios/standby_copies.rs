@@ -1,11 +1,13 @@
 //! Faults of a stand-by's copy of the named database `shop`.
 
+use std::slice;
 use std::time::Duration;
 
 use calamus_client::{Client, Options};
 use calamus_disk::{Disk, Fault, Trouble};
 use calamus_kernel::simulated;
-use calamus_proto::v1::CreateDatabaseRequest;
+use calamus_proto::v1::replicas_client::ReplicasClient;
+use calamus_proto::v1::{CreateDatabaseRequest, ListReplicasRequest, NodeStatus};
 use calamus_relay::role::ROLE_FILE;
 use tokio::time::sleep;
 
@@ -14,13 +16,16 @@ use super::copy_faults::{
     until_closed, until_logged,
 };
 use super::sites::{add_standbys, start_members_with};
-use super::{kill, restart, until};
-use crate::cluster::Member;
-use crate::cluster::named::folder_of;
+use super::{channel_to, kill, restart, until};
+use crate::cluster::named::{folder_of, holders_of};
+use crate::cluster::{Member, cluster};
+use crate::databases::entry_of;
 use crate::load::replicas::put;
 use crate::sites::addresses;
 use crate::sites::copies::wait_for_write;
 use crate::sites::databases::connect;
+use crate::sites::operator::{promote, switch};
+use crate::sites::outages::power_off;
 
 struct Site {
     admin: Client,
@@ -111,6 +116,38 @@ async fn a_stand_by_keeps_the_copy_of_a_deleted_database_if_its_role_is_unreadab
     restart(site.standby).await;
     until_logged(site.standby, "its file `role` cannot be read").await;
     assert!(has_file(site.standby, "node.meta"));
+}
+
+#[simulated]
+#[ignore = "long"]
+async fn a_client_finds_a_site_that_is_promoted_before_a_switch_has_moved_its_database() {
+    let site = Site::start().await;
+    let (old, new) = (&cluster().machines[..3], slice::from_ref(site.standby));
+    let has_voter_in_new_site = until("the stand-by votes", async || {
+        let members = site.admin.cluster().status(true).await.ok()?.members;
+        let votes = |member: &NodeStatus| member.name == site.standby.name && member.voter;
+        members.iter().any(votes).then_some(())
+    });
+    tokio::select! {
+        () = switch(new) => panic!("the switch has ended"),
+        () = has_voter_in_new_site => {}
+    }
+    until("it is no longer listed as a stand-by", async || {
+        let mut replicas = ReplicasClient::new(channel_to(site.holder));
+        let listed = replicas.list(ListReplicasRequest::default()).await.ok()?;
+        listed.into_inner().standbys.is_empty().then_some(())
+    })
+    .await;
+    // The database learns of that with its next beat.
+    site.assert_follows().await;
+    sleep(Duration::from_secs(1)).await;
+    let client = connect("shop", addresses(old)).await.unwrap();
+    put(&client).await.unwrap();
+    assert_eq!(holders_of(&entry_of(ID))[0].name, site.holder.name);
+
+    power_off(old);
+    promote(new).await;
+    until("the client follows", async || put(&client).await.ok()).await;
 }
 
 /// The restore gives `shop` a fork.
