@@ -62,6 +62,8 @@ use crate::trace::{self, require};
 
 /// How long anything may take. It outlasts all faults, and the pauses of a copy that has failed.
 pub const PATIENCE: Duration = Duration::from_secs(45);
+/// A copy that closes with an unapplied entry opens again after this time.
+const UNAPPLIED_PAUSE: Duration = Duration::from_secs(60);
 /// One power cut may keep a node from the step of another, so one database may be too few.
 const FURTHER_DATABASES: usize = 3;
 
@@ -175,10 +177,14 @@ pub async fn wait_until_at_rest(ids: &[&str], limit: Duration) {
     // The last reports may be from before the last writes have opened the copies.
     sleep(Duration::from_secs(1)).await;
     let is_at_rest = |id: &&str| is_closed(id) && !opens_again(id);
-    wait_until("all copies are sound, and stay closed", limit, || {
-        ids.iter().all(is_at_rest)
-    })
-    .await;
+    let what = "all copies are sound, and stay closed";
+    wait_until(what, limit, || ids.iter().all(is_at_rest)).await;
+    if ids.iter().any(|id| has_unapplied_entry(id)) {
+        trace::count("copies that have closed with an unapplied entry", 1);
+        let has_applied = |id: &&str| is_at_rest(id) && !has_unapplied_entry(id);
+        let limit = UNAPPLIED_PAUSE + limit;
+        wait_until(what, limit, || ids.iter().all(has_applied)).await;
+    }
 }
 
 /// Returns once `work` is done, and the plan's faults have come and gone.
@@ -311,13 +317,28 @@ struct Note {
     lagging: Vec<String>,
 }
 
+impl Note {
+    fn read(holder: &Member, id: &str) -> Note {
+        let disk = holder.state().disk.clone();
+        let stored = small_file::read_json::<Note>(&disk, &folder_of(id), "note");
+        stored.ok().flatten().unwrap_or_default()
+    }
+}
+
+/// Whether a holder has closed its copy before it knew that its last entry is committed.
+fn has_unapplied_entry(id: &str) -> bool {
+    holders_of(&entry_of(id)).into_iter().any(|holder| {
+        let note = Note::read(holder, id);
+        let pause = note.due_micros.saturating_sub(note.closed_micros);
+        Duration::from_micros(pause) == UNAPPLIED_PAUSE
+    })
+}
+
 /// Whether a holder must still open its copy, after a crash, for its work, or for a holder that lags.
 fn opens_again(id: &str) -> bool {
     let entry = entry_of(id);
     for member in holders_of(&entry) {
-        let disk = member.state().disk.clone();
-        let stored = small_file::read_json::<Note>(&disk, &folder_of(id), "note");
-        let note = stored.ok().flatten().unwrap_or_default();
+        let note = Note::read(member, id);
         let holder_lags = note.lagging.iter().any(|name| entry.holder(name).is_some());
         if note.due_micros <= note.closed_micros || holder_lags {
             return true;

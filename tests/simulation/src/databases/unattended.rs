@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::callers::Caller;
 use super::tenant::Tenant;
-use super::{PATIENCE, entry_of, insist, is_closed};
+use super::{PATIENCE, UNAPPLIED_PAUSE, entry_of, insist, is_closed};
 use crate::cluster::named::holders_of;
 use crate::cluster::{Member, chores, wait_until};
 use crate::kernel;
@@ -23,8 +23,6 @@ pub const TREE: &str = "unattended";
 const ETCD_LEASES: &str = "$etcd.leases";
 /// A restart loses some of the time that the cluster has counted. A scrub comes later than this.
 const LATENESS: Duration = Duration::from_secs(25);
-/// The copies that remain may close before they elect, and then try again after this time.
-const UNAPPLIED_PAUSE: Duration = Duration::from_secs(60);
 const HOUR_MILLIS: i64 = 3_600_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -103,6 +101,7 @@ pub async fn run(tenant: &Tenant, seed: u64) {
         }
         Event::HolderLost => {
             lose_one(&holders, &tenant.id);
+            // The copies that remain may close before they elect.
             limit += UNAPPLIED_PAUSE;
         }
         Event::CrashWhenClosed => {
