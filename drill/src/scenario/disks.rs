@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use calamus_harness::{DiskFault, Result};
+use calamus_harness::{DiskFault, Node, Result, Wait};
 
 use super::Stage;
 
@@ -15,6 +15,8 @@ const SLOW: Duration = Duration::from_secs(2);
 const HANGS: Duration = Duration::from_millis(1_500);
 /// How long the full disk stays full.
 const FULL: Duration = Duration::from_secs(2);
+/// How often the full disk loses the space that its node has freed.
+const REFILL: Duration = Duration::from_millis(250);
 
 /// Slows the leader's disk down. Writes must continue, under any leader.
 pub(super) async fn slow(stage: &mut Stage) -> Result<()> {
@@ -30,6 +32,7 @@ pub(super) async fn slow(stage: &mut Stage) -> Result<()> {
     .await?;
     stage.for_a_while(SLOW).await;
     stage.wait_for_new_write().await?;
+    stage.hold().await;
     repair(stage, node, since).await
 }
 
@@ -43,6 +46,7 @@ pub(super) async fn hung(stage: &mut Stage) -> Result<()> {
     stage.another_leads(node).await?;
     stage.wait_for_new_write().await?;
     stage.for_a_while(HANGS).await;
+    stage.hold().await;
     repair(stage, node, since).await
 }
 
@@ -53,9 +57,42 @@ pub(super) async fn full(stage: &mut Stage) -> Result<()> {
         ..DiskFault::default()
     };
     let (node, since) = break_leader(stage, fault, "there is no space".to_owned()).await?;
+    let leader = &stage.cluster.nodes()[node];
+    tokio::select! {
+        result = endure_shortage(stage, leader) => result?,
+        result = keep_full(leader) => result?,
+    }
+    repair(stage, node, since).await
+}
+
+/// Takes the space that the node frees, as a program that fills its disk would. The node would
+/// otherwise shrink its own files, and carry on as it does on a small disk.
+async fn keep_full(node: &Node) -> Result<()> {
+    // A node applies only a limit that differs from the last one.
+    let mut bytes = 0;
+    loop {
+        tokio::time::sleep(REFILL).await;
+        bytes += 1;
+        node.set_disk(DiskFault {
+            space_limit: Some(bytes),
+            ..DiskFault::default()
+        })?;
+    }
+}
+
+/// Returns once the node has lacked space for a while, and a write has committed meanwhile.
+async fn endure_shortage(stage: &Stage, node: &Node) -> Result<()> {
+    let wait = Wait::until("the node reports that it lacks space");
+    loop {
+        match node.status_of_default().await {
+            Some(status) if status.space_level != "normal" => break,
+            _ => wait.pause().await?,
+        }
+    }
     stage.for_a_while(FULL).await;
     stage.wait_for_new_write().await?;
-    repair(stage, node, since).await
+    stage.hold().await;
+    Ok(())
 }
 
 async fn break_leader(stage: &mut Stage, fault: DiskFault, what: String) -> Result<(usize, u64)> {
@@ -69,7 +106,6 @@ async fn break_leader(stage: &mut Stage, fault: DiskFault, what: String) -> Resu
 }
 
 async fn repair(stage: &mut Stage, node: usize, since: u64) -> Result<()> {
-    stage.hold().await;
     stage.repair(format!(
         "the disk of {} works again",
         stage.cluster.name(node)

@@ -80,7 +80,7 @@ impl Stage {
     ///
     /// # Errors
     /// On timeout.
-    pub async fn wait_for_write(&mut self, since_us: u64) -> Result<()> {
+    pub async fn wait_for_write(&self, since_us: u64) -> Result<()> {
         self.timeline.wait_for_write(since_us, FAILOVER_LIMIT).await
     }
 
@@ -89,7 +89,7 @@ impl Stage {
     ///
     /// # Errors
     /// On timeout.
-    pub async fn wait_for_new_write(&mut self) -> Result<()> {
+    pub async fn wait_for_new_write(&self) -> Result<()> {
         self.wait_for_write(self.timeline.now_us()).await
     }
 
