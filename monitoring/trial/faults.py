@@ -323,7 +323,7 @@ FAULTS: dict[str, tuple[Fault, str]] = {
         lasting(lambda rig: with_backups(rig, "b", 'full_every = "1day"\ntest_every = "1day"\ntest_dir = "/proc"')),
         "RestoreTestFailed",
     ),
-    "damaged-backup": (lasting(damaged_backup), "RestoreTestFailed BackupsNotExpiring"),
+    "damaged-backup": (lasting(damaged_backup), "RestoreTestFailed BackupsNotExpiring BackupGap"),
     "old-certificate": (lasting(lambda rig: with_tls(rig, 5)), "CertificateExpiring"),
     "stalled-watcher": (lasting(stalled_watcher), "WatcherLagging"),
     "many-connections": (lasting(many_connections), "OpenFilesNearLimit"),
@@ -345,5 +345,8 @@ FAULTS: dict[str, tuple[Fault, str]] = {
     "slow-copy": (lasting(slow_copy), "DatabaseLagging"),
     "damaged-copy": (lasting(damaged_copy), "DatabaseDamage"),
     "unsaved-database": (lasting(unsaved_database), "DatabaseBackupFailing DatabaseBackupTooOld"),
-    "database-bad-backup": (lasting(damaged_database_backup), "DatabaseRestoreTestFailed DatabaseBackupsNotExpiring"),
+    "database-bad-backup": (
+        lasting(damaged_database_backup),
+        "DatabaseRestoreTestFailed DatabaseBackupsNotExpiring BackupGap",
+    ),
 }

@@ -106,4 +106,11 @@ class Rig:
         # A finding has a series only while it lasts.
         lasting = [one["metric"] for one in samples if one["metric"]["__name__"] != "calamus_database_finding"]
         ever = {node: sum(labels["instance"] == node for labels in lasting) for node in last}
-        return [f"{node} has {last[node]} of its {ever[node]} series" for node in last if last[node] < ever[node]]
+        problems = []
+        for node in last:
+            if last[node] >= ever[node]:
+                continue
+            current = [one["metric"] for one in self.query(f'{{instance="{node}"}}')]
+            gone = [labels for labels in lasting if labels["instance"] == node and labels not in current]
+            problems.append(f"{node} has {last[node]} of its {ever[node]} series, and lacks {gone[:3]}")
+        return problems
