@@ -31,6 +31,12 @@ def wait_for[T](what: str, poll: Callable[[], T | None]) -> T:
     raise TimeoutError(what)
 
 
+def may_vanish(labels: dict[str, str]) -> bool:
+    """A finding has a series only while it lasts, and a new database has its id as the label until it serves."""
+    is_id = re.fullmatch("[0-9a-f]{32}", labels.get("database", "")) is not None
+    return is_id or labels["__name__"] == "calamus_database_finding"
+
+
 class Rig:
     """Prometheus runs with the rules' minutes turned into seconds. Their thresholds stay as they are."""
 
@@ -103,8 +109,7 @@ class Rig:
         samples = self.query('last_over_time({__name__=~"calamus_.+|process_.+"}[1h])')
         counts = self.query("last_over_time((scrape_samples_scraped > 0)[1h:500ms])")
         last = {one["metric"]["instance"]: int(one["value"][1]) for one in counts}
-        # A finding has a series only while it lasts.
-        lasting = [one["metric"] for one in samples if one["metric"]["__name__"] != "calamus_database_finding"]
+        lasting = [one["metric"] for one in samples if not may_vanish(one["metric"])]
         ever = {node: sum(labels["instance"] == node for labels in lasting) for node in last}
         problems = []
         for node in last:
