@@ -4,18 +4,36 @@ use calamus_client::{Client, Options, ReadFrom, WatchEvent, WatchFrom};
 use calamus_harness::{LIMIT, Plan, Wait};
 use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 use calamus_proto::etcd::etcdserverpb::lease_client::LeaseClient;
-use calamus_proto::etcd::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
+use calamus_proto::etcd::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+};
 use futures::channel::mpsc;
-use tonic::Code;
+use tonic::transport::Channel;
+use tonic::{Code, Streaming};
 
 use super::{
-    GO_CLIENT, OTHER_CLIENT, channel, end_of, form, misses_its_leader, open_watch, plan, watch,
-    with_metadata,
+    GO_CLIENT, OTHER_CLIENT, channel, end_of, form, misses_its_leader, open_after, open_watch,
+    plan, watch, with_metadata,
 };
 use crate::common::patient;
 use crate::etcd::{next, put_request};
 
 const NO_LEADER: &str = "etcdserver: no leader";
+
+/// Grants a lease, and renews it once on a stream that stays open.
+async fn keep_alive(
+    channel: Channel,
+    metadata: &[(&'static str, &str)],
+) -> Streaming<LeaseKeepAliveResponse> {
+    let mut leases = LeaseClient::new(channel);
+    let granted = leases.lease_grant(LeaseGrantRequest { ttl: 600, id: 0 });
+    let id = granted.await.unwrap().into_inner().id;
+    let requests = with_metadata(open_after(LeaseKeepAliveRequest { id }), metadata);
+    let opened = leases.lease_keep_alive(requests).await;
+    let mut renewals = opened.unwrap().into_inner();
+    assert_eq!(next(&mut renewals).await.ttl, 600);
+    renewals
+}
 
 #[tokio::test]
 #[ignore = "long"]
@@ -58,14 +76,20 @@ async fn without_a_quorum_the_go_client_is_sent_on_before_it_is_told_so() {
     let mut of_go_client = watch(channel(&cluster, 0), GO_CLIENT).await;
     let mut of_other_client = watch(channel(&cluster, 0), OTHER_CLIENT).await;
     let mut undemanding = watch(channel(&cluster, 0), &[]).await;
+    let mut renewals_of_go_client = keep_alive(channel(&cluster, 0), GO_CLIENT).await;
+    let mut renewals_of_other_client = keep_alive(channel(&cluster, 0), OTHER_CLIENT).await;
     cluster.kill(1);
 
-    let dismissal = end_of(&mut of_go_client).await;
-    assert_eq!(dismissal.code(), Code::Unavailable);
-    assert!(
-        dismissal.message().contains("try another member"),
-        "{dismissal}"
-    );
+    for dismissal in [
+        end_of(&mut of_go_client).await,
+        end_of(&mut renewals_of_go_client).await,
+    ] {
+        assert_eq!(dismissal.code(), Code::Unavailable);
+        assert!(
+            dismissal.message().contains("try another member"),
+            "{dismissal}"
+        );
+    }
     let wait = Wait::until("a client that keeps coming back is told that there is no leader");
     let to_survivor = channel(&cluster, 0);
     while open_watch(to_survivor.clone(), GO_CLIENT)
@@ -77,6 +101,8 @@ async fn without_a_quorum_the_go_client_is_sent_on_before_it_is_told_so() {
         wait.pause().await.unwrap();
     }
     assert_eq!(end_of(&mut of_other_client).await.message(), NO_LEADER);
+    let end_of_renewals = end_of(&mut renewals_of_other_client).await;
+    assert_eq!(end_of_renewals.message(), NO_LEADER);
 
     cluster.restart(1).unwrap();
     cluster.redundant().await.unwrap();
