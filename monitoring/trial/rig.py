@@ -32,7 +32,7 @@ def wait_for[T](what: str, poll: Callable[[], T | None]) -> T:
 
 
 def may_vanish(labels: dict[str, str]) -> bool:
-    """A finding has a series only while it lasts, and a new database has its id as the label until it serves."""
+    """A finding has a series only while it lasts, and a database has its id as the label while it does not serve."""
     is_id = re.fullmatch("[0-9a-f]{32}", labels.get("database", "")) is not None
     return is_id or labels["__name__"] == "calamus_database_finding"
 
@@ -106,16 +106,13 @@ class Rig:
 
     def missing_series(self) -> list[str]:
         """The series that a node has had, but lacked when it was last scraped."""
-        samples = self.query('last_over_time({__name__=~"calamus_.+|process_.+"}[1h])')
-        counts = self.query("last_over_time((scrape_samples_scraped > 0)[1h:500ms])")
-        last = {one["metric"]["instance"]: int(one["value"][1]) for one in counts}
-        lasting = [one["metric"] for one in samples if not may_vanish(one["metric"])]
-        ever = {node: sum(labels["instance"] == node for labels in lasting) for node in last}
         problems = []
-        for node in last:
-            if last[node] >= ever[node]:
-                continue
-            current = [one["metric"] for one in self.query(f'{{instance="{node}"}}')]
-            gone = [labels for labels in lasting if labels["instance"] == node and labels not in current]
-            problems.append(f"{node} has {last[node]} of its {ever[node]} series, and lacks {gone[:3]}")
+        for scrape in self.query("last_over_time(timestamp(scrape_samples_scraped > 0)[1h:500ms])"):
+            node, moment = scrape["metric"]["instance"], scrape["value"][1]
+            series = f'{{__name__=~"calamus_.+|process_.+", instance="{node}"}}'
+            ever = [one["metric"] for one in self.query(f"last_over_time({series}[1h] @ {moment})")]
+            last = {frozenset(one["metric"].items()) for one in self.query(f"{series} @ {moment}")}
+            gone = [labels for labels in ever if frozenset(labels.items()) not in last and not may_vanish(labels)]
+            if gone:
+                problems.append(f"{node} has lost {len(gone)} series, such as {gone[0]}")
         return problems

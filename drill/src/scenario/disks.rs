@@ -15,7 +15,7 @@ const SLOW: Duration = Duration::from_secs(2);
 const HANGS: Duration = Duration::from_millis(1_500);
 /// How long the full disk stays full.
 const FULL: Duration = Duration::from_secs(2);
-/// How often the full disk loses the space that its node has freed.
+/// How often the drill takes the space that the node has freed.
 const REFILL: Duration = Duration::from_millis(250);
 
 /// Slows the leader's disk down. Writes must continue, under any leader.
@@ -59,14 +59,14 @@ pub(super) async fn full(stage: &mut Stage) -> Result<()> {
     let (node, since) = break_leader(stage, fault, "there is no space".to_owned()).await?;
     let leader = &stage.cluster.nodes()[node];
     tokio::select! {
-        result = endure_shortage(stage, leader) => result?,
+        result = wait_during_shortage(stage, leader) => result?,
         result = keep_full(leader) => result?,
     }
     repair(stage, node, since).await
 }
 
 /// Takes the space that the node frees, as a program that fills its disk would. The node would
-/// otherwise shrink its own files, and carry on as it does on a small disk.
+/// otherwise shrink its own files, and continue as it does on a small disk.
 async fn keep_full(node: &Node) -> Result<()> {
     // A node applies only a limit that differs from the last one.
     let mut bytes = 0;
@@ -81,7 +81,7 @@ async fn keep_full(node: &Node) -> Result<()> {
 }
 
 /// Returns once the node has lacked space for a while, and a write has committed meanwhile.
-async fn endure_shortage(stage: &Stage, node: &Node) -> Result<()> {
+async fn wait_during_shortage(stage: &Stage, node: &Node) -> Result<()> {
     let wait = Wait::until("the node reports that it lacks space");
     loop {
         match node.status_of_default().await {

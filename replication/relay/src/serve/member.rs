@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use boot_time::Instant;
+use calamus_engine::ReadError;
 use calamus_engine::replica::{Engine, FailPoints};
 use calamus_proto::era_of;
 use calamus_proto::relay::v1::{Mark, Roots};
 use calamus_proto::v1::{Consistency, Standby};
+use calamus_replication::cluster::membership;
 use calamus_replication::error::TxnError;
 use calamus_replication::version::Version;
 use calamus_replication::{Leadership, Node, disk_reads};
@@ -62,11 +64,8 @@ pub(super) async fn send_beacons(node: &Node, feeder: &Feeder) -> ! {
 
 pub(super) async fn publish(node: &Node, feeder: &Feeder, fresh: Option<(Mark, Instant)>) {
     let default = feeder.default_engine.get().cloned();
-    let read = move |own: &Engine| match &default {
-        Some(default) if registry::covers_named_databases(default) => registry::standbys(default),
-        _ => registry::standbys(own),
-    };
-    let mut standbys = disk_reads::read(node.engine(), read)
+    let read = move |own: &Engine| standby_addresses(own, default.as_ref());
+    let standby_addresses = disk_reads::read(node.engine(), read)
         .await
         .unwrap_or_default();
 
@@ -79,12 +78,6 @@ pub(super) async fn publish(node: &Node, feeder: &Feeder, fresh: Option<(Mark, I
         Leadership::Stopped { .. } => (0, 0),
     };
     let members = node.members();
-    // Until it is fenced, such a node may still be the member of an earlier era.
-    standbys.retain(|standby| !standby.must_be_fenced);
-    let standby_addresses = standbys
-        .into_iter()
-        .map(|standby| standby.address)
-        .collect();
     feeder.outlook.send_replace(Outlook {
         standing: Standing {
             path: Arc::new([identity.advertise.into()]),
@@ -102,6 +95,40 @@ pub(super) async fn publish(node: &Node, feeder: &Feeder, fresh: Option<(Mark, I
         }),
         fresh,
     });
+}
+
+/// Where clients and replicas may find a database after a promotion. A named one also has `default`.
+fn standby_addresses(own: &Engine, default: Option<&Engine>) -> Result<Vec<String>, ReadError> {
+    let default = default.filter(|default| registry::covers_named_databases(default));
+    let mut standbys = registry::standbys(default.unwrap_or(own))?;
+    // Until it is fenced, such a node may still be the member of an earlier era.
+    standbys.retain(|standby| !standby.must_be_fenced);
+    let mut addresses: Vec<String> = standbys.into_iter().map(|one| one.address).collect();
+
+    // A stand-by loses its record when it votes in `default`, and a named database moves to it only
+    // later. The voters are read after the records, so such a node is in one of them.
+    if let Some(default) = default
+        && registry::voters_before_switch(default)? > 0
+    {
+        for voter in voter_addresses(default) {
+            if !addresses.contains(&voter) {
+                addresses.push(voter);
+            }
+        }
+    }
+    Ok(addresses)
+}
+
+fn voter_addresses(engine: &Engine) -> Vec<String> {
+    let Some((_, encoded)) = engine.applied().membership else {
+        return Vec::new();
+    };
+    let Ok(decoded) = membership::codec::decode(&encoded) else {
+        return Vec::new();
+    };
+    let mut members = membership::members(&decoded);
+    members.retain(|member| member.voter);
+    members.into_iter().map(|member| member.address).collect()
 }
 
 /// Records the stand-by nodes that this member feeds. The leader forgets those that vote by now.

@@ -106,8 +106,6 @@ impl Cluster for ClusterService {
         } else {
             None
         };
-        // This comes before the members, so that a node that joins meanwhile is in one of the lists.
-        let standbys = self.standby_addresses();
         let mut node = self.node.status();
         node.security = Some(database.access.status());
         for report in database.reports() {
@@ -147,6 +145,10 @@ impl Cluster for ClusterService {
             };
         }
         let mut response = Response::new(status);
+        let standbys = database
+            .relay()
+            .map(|relay| relay.standby_addresses())
+            .unwrap_or_default();
         if !standbys.is_empty()
             && let Ok(list) = standbys.join(",").parse()
         {
@@ -276,31 +278,6 @@ impl Cluster for ClusterService {
 }
 
 impl ClusterService {
-    /// The nodes besides the members at which a client may find the database after a promotion.
-    ///
-    /// In a switch of sites, a node stops being a stand-by when it votes in `default`. The named
-    /// databases move to it only later, and their clients must not forget it meanwhile.
-    fn standby_addresses(&self) -> Vec<String> {
-        let mut addresses = match self.database.relay() {
-            Some(relay) => relay.standby_addresses(),
-            None => Vec::new(),
-        };
-        if self.database.holds_catalog() {
-            return addresses;
-        }
-        let Some(named) = self.database.host.named() else {
-            return addresses;
-        };
-        let own_members = self.node.members();
-        for other in named.default_database().node.members() {
-            let is_own = own_members.iter().any(|own| own.name == other.name);
-            if other.voter && !is_own && !addresses.contains(&other.address) {
-                addresses.push(other.address);
-            }
-        }
-        addresses
-    }
-
     async fn check_version(&self, newcomer: &AddRequest) -> Result<(), Status> {
         let checked = calamus_host::version::check_newcomer(&self.node, newcomer).await;
         checked.map_err(|error| of_txn_error(&error))

@@ -143,7 +143,9 @@ async fn a_client_finds_a_site_that_is_promoted_before_a_switch_has_moved_its_da
     sleep(Duration::from_secs(1)).await;
     let client = connect("shop", addresses(old)).await.unwrap();
     put(&client).await.unwrap();
-    assert_eq!(holders_of(&entry_of(ID))[0].name, site.holder.name);
+    let holders = holders_of(&entry_of(ID));
+    assert_eq!(holders.len(), 1, "the move has begun");
+    assert_eq!(holders[0].name, site.holder.name);
 
     power_off(old);
     promote(new).await;
