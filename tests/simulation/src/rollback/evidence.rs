@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::image::{Image, PUT_BACK, stored_vote};
 use crate::cluster::{Member, cluster, directory};
 use crate::kernel::ProcessId;
-use crate::trace::require;
+use crate::trace::{self, require};
 
 /// What makes the manual promise that a rollback is detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +36,18 @@ pub(super) struct Knowledge {
 }
 
 static KNOWLEDGE: Mutex<BTreeMap<RaftId, Knowledge>> = Mutex::new(BTreeMap::new());
+
+/// The acknowledgement that the image that was put back contradicts, if that is the evidence.
+struct Promise {
+    entry: Option<LogId>,
+    /// Whether the node has had a ceiling that reaches the entry.
+    is_kept_by_ceiling: bool,
+}
+
+static PROMISE: Mutex<Promise> = Mutex::new(Promise {
+    entry: None,
+    is_kept_by_ceiling: false,
+});
 
 /// What the running process of an image's node has reported about its database.
 pub(super) fn knowledge_of(image: &Image) -> Option<Knowledge> {
@@ -62,6 +74,19 @@ impl Evidence {
             }
             Evidence::Closing => is_own && known.applied > old.last && old.is_closed(),
         }
+    }
+
+    /// Records this evidence, before the image `old` is put back.
+    pub(super) fn record(self, old: &Image, witness: &Image) {
+        let mut entry = None;
+        if self == Evidence::Acknowledgement {
+            let known = knowledge_of(witness).unwrap_or_default();
+            entry = known.acknowledged.get(&old.member.name).copied();
+        }
+        *PROMISE.lock() = Promise {
+            entry,
+            is_kept_by_ceiling: false,
+        };
     }
 }
 
@@ -120,6 +145,7 @@ fn put_back_on(member: &Member) -> Option<Image> {
 }
 
 /// No copy opens from files that were put back, and `default` takes no vote or entry into them.
+/// The exception is an image with an uncertain end, whose ceiling keeps the promise.
 fn check_takes_no_part(member: &Member, node: &Node) {
     let Some(image) = put_back_on(member) else {
         return;
@@ -128,10 +154,24 @@ fn check_takes_no_part(member: &Member, node: &Node) {
     if !image.is_of_machine() && engine.identity().raft_id != image.raft_id {
         return;
     }
+    let is_own = engine.identity().raft_id == image.raft_id;
+    let mut promise = PROMISE.lock();
+    if is_own && promise.entry.is_some() && engine.log_ceiling() >= promise.entry {
+        promise.is_kept_by_ceiling = true;
+    }
+    let is_kept_by_ceiling = promise.is_kept_by_ceiling;
+    drop(promise);
+
     let (_, folder) = engine.location();
     let has_voted = engine.vote().is_some_and(|vote| vote.term > image.term);
+    let takes_part = folder != directory() || has_voted || engine.log_state().last > image.last;
+    if takes_part && is_own && is_kept_by_ceiling {
+        trace::count("rollbacks that a node has taken for an uncertain end", 1);
+        *PUT_BACK.lock() = None;
+        return;
+    }
     require!(
-        folder == directory() && !has_voted && engine.log_state().last <= image.last,
+        !takes_part,
         "{} takes part with {}, which was rolled back",
         member.name,
         folder.display()

@@ -209,7 +209,7 @@ impl Rollback {
 }
 
 impl Case<'_> {
-    /// Returns once the node has refused the image.
+    /// Returns once the node has refused the image, or has taken it for an uncertain end.
     async fn put_back(self, faults: &mut Faults) {
         let Case {
             old,
@@ -233,16 +233,18 @@ impl Case<'_> {
             &format!("rollbacks of a {what} against the evidence {evidence:?}"),
             1,
         );
+        evidence.record(old, witness);
         old.put_back();
 
+        let is_decided = || old.is_refused() || PUT_BACK.lock().is_none();
         let heals_at = kernel::now() + FAULTS_STAY;
-        while !old.is_refused() && kernel::now() < heals_at {
+        while !is_decided() && kernel::now() < heals_at {
             sleep(POLL).await;
         }
-        if !old.is_refused() {
+        if !is_decided() {
             faults.heal(&cluster().members());
         }
-        wait_until("the rollback is refused", PATIENCE, || old.is_refused()).await;
+        wait_until("the rollback is refused", PATIENCE, is_decided).await;
     }
 }
 
