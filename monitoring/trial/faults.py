@@ -9,6 +9,7 @@ import subprocess
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 from rig import MONITORING, Rig, fetch, wait_for
@@ -197,13 +198,21 @@ def broken_copy(rig: Rig) -> None:
 
 
 def dropped_without_node(rig: Rig) -> None:
-    address = rig.node()
-    rig.node("--join", address, name="n2")
+    address = rig.unscraped_node("n1", "--bootstrap")
+    second = rig.unscraped_node("n2", "--join", address)
     rig.unscraped_node("n3", "--join", address)
     rig.calamus("cluster", "wait", "--voters", "3", "--endpoints", address)
     rig.calamus("database", "create", "shop", "--endpoints", address)
     rig.calamus("database", "drop", "shop", "--yes", "--endpoints", address)
     rig.testbed.kill("n3")
+    # The series with the database's name end with the drop.
+    for node in (address, second):
+        wait_for("the name is gone", partial(lacks_series, node, b'database="shop"'))
+        rig.scrape(node)
+
+
+def lacks_series(address: str, label: bytes) -> bool:
+    return label not in fetch(f"http://{address}/metrics").read()
 
 
 def database_without_quorum(rig: Rig) -> Iterator[None]:
@@ -308,7 +317,8 @@ FAULTS: dict[str, tuple[Fault, str]] = {
     "cut-follower": (drill("cut-follower"), "NodeNotReady"),
     "slow-disk": (drill("slow-disk"), "SlowDisk"),
     "hung-disk": (drill("hung-disk"), "DiskFailed"),
-    "full-disk": (drill("full-disk"), "DiskFull"),
+    # The full node refuses the leader's entries.
+    "full-disk": (drill("full-disk"), "DiskFull CallsRefused"),
     "rolling-restart": (drill("rolling-restart", hold=7), ""),
     "transfer": (drill("transfer", hold=7, rounds=8), "FrequentElections"),
     "all-disks-slow": (all_disks_slow, "SlowDisk SlowWrites"),
