@@ -122,7 +122,8 @@ async fn a_stand_by_keeps_the_copy_of_a_deleted_database_if_its_role_is_unreadab
 #[ignore = "long"]
 async fn a_client_finds_a_site_that_is_promoted_before_a_switch_has_moved_its_database() {
     let site = Site::start().await;
-    let (old, new) = (&cluster().machines[..3], slice::from_ref(site.standby));
+    let old = &cluster().machines[..3];
+    let new = slice::from_ref(site.standby);
     let has_voter_in_new_site = until("the stand-by votes", async || {
         let members = site.admin.cluster().status(true).await.ok()?.members;
         let votes = |member: &NodeStatus| member.name == site.standby.name && member.voter;
