@@ -97,7 +97,8 @@ pub(super) async fn publish(node: &Node, feeder: &Feeder, fresh: Option<(Mark, I
     });
 }
 
-/// Where clients and replicas may find a database after a promotion. A named one also has `default`.
+/// Where clients and replicas may find a database after a promotion. `own` is its engine. For a named
+/// database, `default` is the engine of the default database.
 fn standby_addresses(own: &Engine, default: Option<&Engine>) -> Result<Vec<String>, ReadError> {
     let default = default.filter(|default| registry::covers_named_databases(default));
     let mut standbys = registry::standbys(default.unwrap_or(own))?;
