@@ -13,7 +13,8 @@
 //!
 //! A leader also stops after [`STALLED`] if a quorum has never received its damaged frame. It can
 //! neither commit nor hand over, and its longer log would win each election. The frame is not
-//! committed, so that quorum continues without it.
+//! committed, so that quorum continues without it. If too few voters answer to show that, the leader
+//! only steps aside (`election::progress`), until `REPAIR_TIMEOUT` has passed.
 //!
 //! A wrong digest and damaged journal blocks other than frames cannot be repaired. The log explains
 //! what to do.

@@ -1,5 +1,5 @@
 //! Replaces a leader whose small messages arrive, but which cannot get writes through. The usual
-//! cause is a link that drops large packets.
+//! cause is a link that drops large packets. Another is a damaged frame that its voters need.
 //!
 //! # Finding the cause
 //!
@@ -320,17 +320,7 @@ async fn step_aside(core: &Core, vote: RaftVote, stall: &Stall, restraint: &Mute
     if !restraint.lock().allows(Instant::now(), &answering) {
         return;
     }
-    let membership = core.membership();
-    let nodes = stall
-        .cut_off
-        .iter()
-        .filter_map(|id| membership.get_node(id));
-    let names: Vec<&str> = nodes.map(|node| node.name.as_str()).collect();
-    tracing::error!(
-        "large messages do not pass between this leader and {}, so it steps aside; check the MTU \
-         and the packet loss of those links",
-        names.join(", ")
-    );
+    log_cause(core, &stall.cut_off);
     let frame_bytes = core.peers.timings.largest_waiting_frame();
 
     // A follower that is not told misses two heartbeats within this time, and then asks.
@@ -352,6 +342,37 @@ async fn step_aside(core: &Core, vote: RaftVote, stall: &Stall, restraint: &Mute
         answering,
         was_replaced,
     });
+}
+
+/// Tells the operator why this leader steps aside.
+fn log_cause(core: &Core, cut_off: &BTreeSet<u64>) {
+    let membership = core.membership();
+    let mut behind_damage = Vec::new();
+    let mut behind_bad_link = Vec::new();
+    for id in cut_off {
+        let Some(node) = membership.get_node(id) else {
+            continue;
+        };
+        if core.needs_damaged_frame(*id) {
+            behind_damage.push(node.name.as_str());
+        } else {
+            behind_bad_link.push(node.name.as_str());
+        }
+    }
+    if !behind_damage.is_empty() {
+        tracing::error!(
+            "this leader cannot send a damaged frame to {}, so it steps aside; start or reconnect \
+             a node that has that frame",
+            behind_damage.join(", ")
+        );
+    }
+    if !behind_bad_link.is_empty() {
+        tracing::error!(
+            "large messages do not pass between this leader and {}, so it steps aside; check the \
+             MTU and the packet loss of those links",
+            behind_bad_link.join(", ")
+        );
+    }
 }
 
 /// Tells the voters that this leader steps aside, by a transfer to no node.

@@ -4,6 +4,10 @@
 //! has just responded and lacks few entries, which the voter receives before it campaigns. A
 //! transfer on request also needs a link that carries large packets, so the spreading of leaders gives
 //! no database back to a node that had to step aside.
+//!
+//! A voter that needs a frame that is damaged on the leader is never chosen. It could not catch up, so
+//! the leader would win the election again. Each such term would also restart the tests of `progress`,
+//! so the leader would never step aside.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -122,13 +126,14 @@ impl Core {
         let live = self.best_voter(|id, _| has_answered_since(&metrics, id, asked));
         Some(live.unwrap_or(best))
     }
+
     /// The best voter to transfer leadership to, apart from `excluded`.
     pub(crate) fn successor_except(&self, excluded: &BTreeSet<u64>) -> Option<u64> {
         self.best_voter(|id, _| !excluded.contains(&id))
     }
 
-    /// Among the other voters that responded recently and are `eligible`, the one with the longest
-    /// matching log.
+    /// Among the other voters that responded recently, can catch up and are `eligible`, the one with
+    /// the longest matching log.
     fn best_voter(&self, eligible: impl Fn(u64, PeerProgress) -> bool) -> Option<u64> {
         let metrics = self.metrics();
         let others = metrics
@@ -138,6 +143,7 @@ impl Core {
         others
             .map(|id| (self.progress(id), id))
             .filter(|(progress, id)| self.is_responsive(*id) && eligible(*id, *progress))
+            .filter(|(_, id)| !self.needs_damaged_frame(*id))
             .max_by_key(|(progress, id)| (progress.matched, *id))
             .map(|(_, id)| id)
     }
@@ -165,6 +171,7 @@ fn has_answered_since(
     let sent = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
     sent.is_some_and(|sent| *sent >= asked)
 }
+
 /// Transfers leadership to the voter named `to`, or to the best successor if `to` is empty. Returns
 /// the voter's name.
 pub(crate) async fn to_named(core: &Core, to: &str) -> Result<String, NodeError> {
@@ -175,9 +182,8 @@ pub(crate) async fn to_named(core: &Core, to: &str) -> Result<String, NodeError>
     }
     let members = members(core.metrics().committed_membership_config.membership());
     let target = if to.is_empty() {
-        core.live_successor()
-            .await
-            .ok_or_else(|| NodeError::Refused("no other voter answers".to_owned()))?
+        let refusal = || NodeError::Refused("no other voter answers and can catch up".to_owned());
+        core.live_successor().await.ok_or_else(refusal)?
     } else {
         let named = members
             .iter()
@@ -198,6 +204,11 @@ pub(crate) async fn to_named(core: &Core, to: &str) -> Result<String, NodeError>
     let able = check_progress(core.progress(target), core.last_log_index(), fresh, max_lag);
     if !core.config.fail_points().is_set("transfer_blindly") {
         able.map_err(|why| NodeError::Refused(format!("{name} {why}")))?;
+        if core.needs_damaged_frame(target) {
+            return Err(NodeError::Refused(format!(
+                "{name} lacks a frame that is damaged on the leader; wait for its repair"
+            )));
+        }
         if !core.answers_now(target).await {
             return Err(NodeError::Refused(format!("{name} does not answer")));
         }

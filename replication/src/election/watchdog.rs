@@ -42,7 +42,9 @@
 //!
 //! A node that waits for the repair of a page can still win an election, because its log is whole.
 //! It can answer no write, though. So a leader with damage transfers leadership once it has applied
-//! nothing for E, although entries wait. As a follower, it is then repaired or refilled.
+//! nothing for E, although entries wait. As a follower, it is then repaired or refilled. If
+//! every voter that answers needs a damaged frame, none can take over. The leader then steps aside
+//! (`progress`), or stops when its wait for the repair ends (`cluster::repair`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

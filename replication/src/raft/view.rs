@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::ids::{LogId, LogIndex, RaftId, Term};
+use calamus_engine::store::damage::{Damage, DamagedPart};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftMetrics;
 use openraft::{Instant as _, ServerState};
@@ -209,6 +210,16 @@ impl Core {
             matched: matched.map(|log_id| LogIndex(log_id.index())),
             last_answer: answered.map(|at| at.elapsed().min(since_arrival)),
         }
+    }
+
+    /// Whether this leader has a damaged frame that member `id` has not acknowledged in this term.
+    pub(crate) fn needs_damaged_frame(&self, id: u64) -> bool {
+        let matched = self.progress(id).matched;
+        let is_needed = |damage: &Damage| match damage.part {
+            DamagedPart::Frame(frame) => matched < Some(frame.index),
+            _ => false,
+        };
+        self.engine.damaged().iter().any(is_needed)
     }
 
     /// How long the last response of member `id` has taken. Only a leader has this information.

@@ -5,6 +5,7 @@
 mod backups;
 mod closed;
 mod copy_faults;
+mod damaged_leader;
 mod disk;
 mod elections;
 mod etcd;
