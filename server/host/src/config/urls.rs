@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use super::Endpoint;
@@ -109,34 +110,54 @@ impl Urls {
 
     /// Parses a list in which an item may also be a range of ports, as HOST:FROM-TO.
     pub fn with_ranges(text: &str) -> Result<Urls, String> {
-        let mut items = Vec::new();
+        let mut urls = Vec::new();
         for item in text.split(',').filter(|item| !item.trim().is_empty()) {
-            items.extend(expand(item)?);
-            if items.len() > MOST_ADDRESSES {
-                return Err(format!("it has more than {MOST_ADDRESSES} addresses"));
+            let Some((host, ports)) = split_range(item)? else {
+                add_with_port(&mut urls, item)?;
+                continue;
+            };
+            for port in ports {
+                add_with_port(&mut urls, &format!("{host}:{port}"))?;
             }
         }
-        let urls: Urls = items.join(",").parse()?;
-        if urls.0.iter().any(|url| url.address.is_unix()) {
-            return Err("a Unix socket has no port; an example: 10.0.0.1:2400-2449".to_owned());
+        Urls::new(urls)
+    }
+
+    fn new(urls: Vec<Url>) -> Result<Urls, String> {
+        if urls.is_empty() {
+            return Err(
+                "it has no HOST:PORT; an example: https://10.0.0.1:2379,http://127.0.0.1:2379"
+                    .to_owned(),
+            );
         }
-        Ok(urls)
+        Ok(Urls(urls))
     }
 }
 
 /// Each address costs a descriptor.
 const MOST_ADDRESSES: usize = 1000;
 
-/// The addresses of a range, or else the item itself.
-fn expand(item: &str) -> Result<Vec<String>, String> {
+/// Adds one address to a list that may have ranges.
+fn add_with_port(urls: &mut Vec<Url>, address: &str) -> Result<(), String> {
+    if urls.len() == MOST_ADDRESSES {
+        return Err(format!("it has more than {MOST_ADDRESSES} addresses"));
+    }
+    let url: Url = address.parse()?;
+    if url.address.is_unix() {
+        return Err("a Unix socket has no port; an example: 10.0.0.1:2400-2449".to_owned());
+    }
+    urls.push(url);
+    Ok(())
+}
+
+/// The host and the ports of HOST:FROM-TO, or `None` if the item is no range.
+fn split_range(item: &str) -> Result<Option<(&str, RangeInclusive<u16>)>, String> {
     let (host, ports) = item.rsplit_once(':').unwrap_or_default();
     let Some((from, to)) = ports.trim().trim_end_matches('/').split_once('-') else {
-        return Ok(vec![item.to_owned()]);
+        return Ok(None);
     };
     match (from.parse::<u16>(), to.parse::<u16>()) {
-        (Ok(from), Ok(to)) if (1..=to).contains(&from) => {
-            Ok((from..=to).map(|port| format!("{host}:{port}")).collect())
-        }
+        (Ok(from), Ok(to)) if (1..=to).contains(&from) => Ok(Some((host, from..=to))),
         _ => Err(format!(
             "{item:?} has neither a port nor a range of ports; an example: 10.0.0.1:2400-2449"
         )),
@@ -170,13 +191,7 @@ impl FromStr for Urls {
     fn from_str(text: &str) -> Result<Urls, String> {
         let items = text.split(',').filter(|item| !item.trim().is_empty());
         let urls: Vec<Url> = items.map(str::parse).collect::<Result<_, _>>()?;
-        if urls.is_empty() {
-            return Err(
-                "it has no HOST:PORT; an example: https://10.0.0.1:2379,http://127.0.0.1:2379"
-                    .to_owned(),
-            );
-        }
-        Ok(Urls(urls))
+        Urls::new(urls)
     }
 }
 
@@ -191,7 +206,7 @@ impl fmt::Display for Url {
 
 #[cfg(test)]
 mod tests {
-    use calamus_fuzz::Fuzz;
+    use calamus_fuzz::{Fuzz, peak_bytes_of};
 
     use super::*;
 
@@ -210,6 +225,15 @@ mod tests {
         ] {
             assert!(Urls::with_ranges(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn a_range_is_refused_before_all_its_addresses_are_made() {
+        let range = format!("{}:1-65535", "a".repeat(200));
+        let (parsed, peak_bytes) = peak_bytes_of(|| Urls::with_ranges(&range));
+        assert_eq!(parsed.unwrap_err(), "it has more than 1000 addresses");
+        assert!(peak_bytes < 1 << 20, "{peak_bytes}");
+        assert!(Urls::with_ranges("a:1-1000").is_ok());
     }
 
     #[test]
