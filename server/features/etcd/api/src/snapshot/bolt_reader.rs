@@ -13,7 +13,8 @@ use bytes::{Buf, Bytes};
 
 use super::error::{SnapshotError, damaged};
 use super::page::{
-    self, BRANCH, BUCKET, ELEMENT, HEADER, Header, IS_BUCKET, LEAF, MAGIC, META_END, Meta,
+    self, BRANCH, BUCKET, ELEMENT, HEADER, Header, IS_BUCKET, LEAF, MAGIC, MAX_KEY_BYTES, META_END,
+    Meta,
 };
 
 /// Every branch has two children or more, so no file holds a deeper tree.
@@ -232,6 +233,10 @@ impl<F: FileExt> Walk<'_, F> {
         let Some(entry) = self.leaf.next() else {
             return Ok(None);
         };
+        let key_bytes = entry.key.len();
+        if !(1..=MAX_KEY_BYTES).contains(&key_bytes) {
+            return Err(damaged(format!("a tree has a key of {key_bytes} bytes")));
+        }
         let previous = self.previous.replace(entry.key.clone());
         if previous.is_some_and(|previous| previous >= entry.key) {
             return Err(damaged("the keys of a tree are out of order"));

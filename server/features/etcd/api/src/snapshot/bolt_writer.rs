@@ -10,11 +10,12 @@ use std::os::unix::fs::FileExt;
 
 use bytes::BufMut;
 
-use super::page::{BRANCH, ELEMENT, FREE_LIST, HEADER, Header, IS_BUCKET, LEAF, Meta};
+use super::page::{
+    BRANCH, ELEMENT, FREE_LIST, HEADER, Header, IS_BUCKET, LEAF, MAX_KEY_BYTES, Meta,
+};
 
 const FREE_LIST_PAGE: u64 = 2;
 const FLUSH_BYTES: usize = 256 << 10;
-const MAX_KEY_BYTES: usize = 32 << 10;
 /// bbolt's offsets have 31 bits.
 const MAX_VALUE_BYTES: usize = 1 << 30;
 

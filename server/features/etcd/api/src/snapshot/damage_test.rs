@@ -4,9 +4,10 @@ use std::os::unix::fs::FileExt;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use super::bolt_reader::BoltReader;
 use super::bolt_writer::BoltWriter;
 use super::files_test::{REAL_GZIP, file_of, history, read, read_file, real, write};
-use super::page::{BRANCH, ELEMENT, HEADER, Header, LEAF, MAGIC, Meta};
+use super::page::{BRANCH, ELEMENT, HEADER, Header, LEAF, MAGIC, MAX_KEY_BYTES, Meta};
 use super::{SnapshotError, SnapshotFile};
 
 const PAGE: usize = 512;
@@ -140,6 +141,35 @@ fn impossible_trees_are_refused() {
         assert_refused(
             &changed(&bytes, leaf + HEADER + field, &[0xFF; 4]),
             "misplaced element",
+        );
+    }
+}
+
+/// Such a key could name a user or a role, which no later snapshot could hold.
+#[test]
+fn a_key_that_bbolt_never_stores_is_refused() {
+    const ENTRY_BYTES: usize = MAX_KEY_BYTES + 2;
+    let mut writer = BoltWriter::new(file_of(b""), PAGE);
+    writer.push(b"k", &[0; ENTRY_BYTES - 1]).unwrap();
+    writer.end_bucket("bucket").unwrap();
+    let (file, length) = writer.finish().unwrap();
+    // The first tree follows the two meta pages and the free list.
+    let lengths_offset = (3 * PAGE + HEADER + 8) as u64;
+
+    let first_entry = |key_bytes: usize| {
+        let lengths = [key_bytes, ENTRY_BYTES - key_bytes].map(|n| (n as u32).to_le_bytes());
+        file.write_all_at(lengths.as_flattened(), lengths_offset)
+            .unwrap();
+        let reader = BoltReader::open(file.try_clone().unwrap(), length).unwrap();
+        let bucket = reader.bucket("bucket").unwrap().unwrap();
+        reader.entries(&bucket).next().unwrap().map(drop)
+    };
+    first_entry(MAX_KEY_BYTES).unwrap();
+    for key_bytes in [0, MAX_KEY_BYTES + 1] {
+        let error = first_entry(key_bytes).unwrap_err().to_string();
+        assert!(
+            error.contains(&format!("a key of {key_bytes} bytes")),
+            "{error}"
         );
     }
 }

@@ -16,6 +16,8 @@ pub(super) const ELEMENT: usize = 16;
 pub(super) const META_END: usize = HEADER + 64;
 /// A bucket's value: its root page and a counter. If the root is 0, the bucket's only leaf follows.
 pub(super) const BUCKET: usize = 16;
+/// bbolt stores no longer key, and no empty one.
+pub(super) const MAX_KEY_BYTES: usize = 32 << 10;
 
 pub(super) const BRANCH: u16 = 0x01;
 pub(super) const LEAF: u16 = 0x02;
