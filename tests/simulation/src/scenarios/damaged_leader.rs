@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_client::{Client, Txn};
 use calamus_disk::Disk;
 use calamus_engine::journal::survey;
 use calamus_kernel::simulated;
@@ -13,7 +12,7 @@ use calamus_proto::v1::{StatusRequest, TransferRequest};
 use tokio::time::Instant;
 
 use super::{
-    LIMIT, TREE, assert_everywhere, channel_to, close, get_from, kill, leader, peers_of, restart,
+    assert_everywhere, channel_to, close, get_from, kill, leader, peers_of, put, restart,
     set_isolated, start_with, until,
 };
 use crate::cluster::Member;
@@ -26,11 +25,6 @@ use crate::trace::logged;
 const REPLACEMENT: Duration = Duration::from_secs(6);
 /// The distance from the start of a frame to a byte of its payload.
 const PAYLOAD_OFFSET: u64 = 76;
-
-async fn put(client: &Client, key: &str, value: &str) {
-    let txn = Txn::new().put(TREE, key.to_owned(), value.to_owned());
-    client.txn(txn.idempotent().deadline(LIMIT)).await.unwrap();
-}
 
 /// The segment of the member's last frame, and the frame's offset in it.
 fn last_frame_of(member: &Member) -> (PathBuf, u64) {
@@ -69,7 +63,7 @@ async fn a_leader_with_a_damaged_frame_makes_way_for_a_holder_that_it_cannot_rea
     };
     start_with(plan, "").await;
     let client = connect().await;
-    put(&client, "key", "old").await;
+    put(&client, "old").await;
     assert_everywhere("key", "old").await;
     let damaged = leader().await;
     let [holder, absent, behind, also_behind] = peers_of(damaged)[..] else {
@@ -78,9 +72,9 @@ async fn a_leader_with_a_damaged_frame_makes_way_for_a_holder_that_it_cannot_rea
 
     kill(behind);
     kill(also_behind);
-    put(&client, "key", "new").await;
+    put(&client, "damaged").await;
     let (segment, offset) = last_frame_of(damaged);
-    put(&client, "later", "value").await;
+    put(&client, "new").await;
     kill(holder);
     kill(absent);
 
@@ -123,10 +117,11 @@ async fn a_leader_with_a_damaged_frame_makes_way_for_a_holder_that_it_cannot_rea
     .await;
     assert!(began.elapsed() < REPLACEMENT, "{:?}", began.elapsed());
     assert_eq!(value, "new");
+    assert!(term_of(holder).await > term, "the leader has stayed");
 
     set_isolated(damaged, false);
     restart(absent).await;
-    put(&client, "key", "newest").await;
+    put(&client, "newest").await;
     assert_everywhere("key", "newest").await;
     assert!(!damaged.state().has_set_aside, "it was refilled");
     close().await;

@@ -4,7 +4,6 @@
 use std::io::IoSlice;
 use std::time::Duration;
 
-use calamus_client::{Client, Txn};
 use calamus_disk::sim::Call;
 use calamus_disk::{Disk, OpenMode};
 use calamus_kernel::simulated;
@@ -12,18 +11,12 @@ use calamus_proto::v1::CreateDatabaseRequest;
 use tokio::time::sleep;
 
 use super::{
-    LIMIT, TREE, assert_everywhere, close, kill, leader, peers_of, restart, start, start_with,
-    until,
+    assert_everywhere, close, kill, leader, peers_of, put, restart, start, start_with, until,
 };
 use crate::cluster::named::{FOLDER, catalog, folder_of};
 use crate::cluster::{cluster, directory};
 use crate::load::connect;
 use crate::plan::Plan;
-
-async fn put(client: &Client, value: &str) {
-    let txn = Txn::new().put(TREE, "key", value.to_owned());
-    client.txn(txn.idempotent().deadline(LIMIT)).await.unwrap();
-}
 
 #[simulated]
 async fn a_start_waits_for_the_write_of_the_killed_process() {

@@ -31,6 +31,7 @@ mod uncertain_end;
 use std::time::Duration;
 
 use bytes::Bytes;
+use calamus_client::{Client, Txn};
 use calamus_disk::FailPoints;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::{Consistency, GetRequest};
@@ -107,6 +108,12 @@ async fn restart(member: &Member) {
     member.state().view = None;
     member.state().down_until = Duration::ZERO;
     until("the node reports", async || member.state().view.clone()).await;
+}
+
+/// Sets the key "key", and retries until the write commits.
+async fn put(client: &Client, value: &str) {
+    let txn = Txn::new().put(TREE, "key", value.to_owned());
+    client.txn(txn.idempotent().deadline(LIMIT)).await.unwrap();
 }
 
 fn channel_to(member: &Member) -> Channel {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_client::{Client, Txn};
+use calamus_client::Client;
 use calamus_disk::{Disk, OpenMode};
 use calamus_engine::journal::survey;
 use calamus_engine::offline::{FindingKind, check_directory};
@@ -13,8 +13,8 @@ use calamus_kernel::simulated;
 use tokio::time::sleep;
 
 use super::{
-    LIMIT, TREE, assert_everywhere, close, get_from, kill, leader, peers_of, restart, start,
-    start_with, until,
+    assert_everywhere, close, get_from, kill, leader, peers_of, put, restart, start, start_with,
+    until,
 };
 use crate::cluster::{Member, cluster, directory};
 use crate::load::connect;
@@ -22,11 +22,6 @@ use crate::plan::Plan;
 
 /// Many election timeouts.
 const LONG: Duration = Duration::from_secs(10);
-
-async fn put(client: &Client, value: &str) {
-    let txn = Txn::new().put(TREE, "key", value.to_owned());
-    client.txn(txn.idempotent().deadline(LIMIT)).await.unwrap();
-}
 
 /// Three nodes, of which two have acknowledged the value "new".
 struct Story {
